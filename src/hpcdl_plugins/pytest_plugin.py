@@ -64,17 +64,9 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Note the import path for the ranks, before pytest adds the folders of conftest files and tests.
-
-    In a listing job, begin to note the project's clean-up.
-    """
+    """Note the import path for the ranks, before pytest adds the folders of conftest files and tests."""
     if IS_SUPPORTED:
         early_config.stash[INITIAL_PATH] = [*sys.path]
-    if FOLDER in os.environ:
-        from hpcdl_plugins.pytest_clean_up import HOLD, record_handlers
-
-        if Path(os.environ[FOLDER], HOLD).exists():
-            record_handlers(early_config)
 
 
 @pytest.hookimpl(tryfirst=True)  # other plugins and conftest files read the options when they are configured

@@ -78,10 +78,6 @@ PLUGIN = [Fault(*row) for row in [
      "testing/job.py", "testing/test_parameters",
      "if isinstance(request, ListRequest) and not",
      "if not"),
-    ("a listing job cleans up before the ordinary tests",
-     "testing/discovery.py", "testing/test_clean_up",
-     "if clean_up and self.ordinary_files and",
-     "if False and self.ordinary_files and"),
     # ---- starting and ending
     ("ranks inherit MPI4PY_RC_INITIALIZE=0",
      "testing/job.py", "testing/test_starter",

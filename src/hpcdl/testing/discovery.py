@@ -38,17 +38,13 @@ class Discovery:
         self.unimported: dict[str, pytest.CollectReport] = {}
         """The reports of the files that have skipped themselves or failed here. The ranks may yet import them."""
         self.needs_all_files = False
-        """Whether the tests on ranks depend on other files, as when their own give other cases than were listed."""
+        """Whether a job has found other cases in its own files than the listing job did among all."""
         self.files_with_missing_names: set[str] = set()
         self.cases_by_file: dict[tuple[str, int], list[Cases]] = {}
         """By file and number of ranks, the cases of each rank."""
         self.reported_errors: set[str] = set()
         self.failed_last: set[pytest.Item | pytest.Collector] = set()
         """The files and classes that could not be collected in the last run: `--lf` runs the tests directly in them."""
-        self.ordinary_files: set[str] = set()
-        """The files with ordinary tests."""
-        self.held_jobs: list[RankJob] = []
-        """The listing jobs that have yet to run the project's clean-up, which must follow the ordinary tests."""
 
     # While this process collects
 
@@ -111,7 +107,6 @@ class Discovery:
         """Replace the tests on ranks among the items by those of the ranks. Return the jobs that could list none."""
         if not self.asks_ranks:
             return {}
-        self.ordinary_files = {str(item.path) for item in items if not ranks_of(item)}
         deaths = {}
         asked: set[tuple[str, int]] = set()
         wanted = set() if shows_fixtures(self.config) else {*self._wanted_sizes()}
@@ -162,40 +157,18 @@ class Discovery:
         known_cases = {case.identity for group in groups.values() for case in describe(group, None)}
         hidden = {path for path in self.config.stash.get(HIDDEN, ()) if str(path) not in self.arguments}
         request = ListRequest(Required([*paths, *hidden]), paths, self.all_arguments, known_cases)
-        events, answer = self._run_listing_job(size, request)
-        if self.held_jobs and (events or isinstance(answer, Death)):  # it may need a port or a file that those have
-            self.release_jobs()
-            events, answer = self._run_listing_job(size, request)
-        if ending := replay(session, None, self.without_reported(events)):
-            raise ending
-        return answer
-
-    def _run_listing_job(self, size: int, request: ListRequest) -> tuple[list[Event], list[Listing] | Death]:
-        """Return a job's errors and its answer. Hold the job if its end might disturb the ordinary tests."""
         job = RankJob(self.config, size, self._roots(), request)
         try:
             ranks, is_complete = job.next_step(list)
             events = [(kind, data) for kind, data in merge(ranks) if kind in ("report", "exit")]
-            if not is_complete or any(kind == "exit" for kind, _ in events):
-                return events, job.death(ranks)
-            listings = job.listings()
-            clean_up = {file for listing in listings for file in listing.clean_up}
-            # What such a file's import has made will be gone when the tests on ranks begin.
-            self.needs_all_files |= bool(clean_up & self.ordinary_files - {*request.paths})
-            if clean_up and self.ordinary_files and not events and not only_lists(self.config):
-                self.held_jobs.append(job)
-            else:
-                job.wait()
-            return events, listings
+            if ending := replay(session, None, self.without_reported(events)):
+                raise ending
+            if not is_complete:
+                return job.death(ranks)
+            job.wait()
+            return job.listings()
         finally:
-            if job not in self.held_jobs:
-                job.end()
-
-    def release_jobs(self) -> None:
-        """Let the held jobs clean up and end, one after the other."""
-        while self.held_jobs:
-            self.held_jobs[0].wait()
-            self.held_jobs.pop(0).end()
+            job.end()
 
     def _roots(self) -> list[str]:
         """Return the arguments with which a job collects all files. Its conftest files decide what it ignores."""

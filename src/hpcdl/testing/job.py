@@ -24,7 +24,6 @@ from hpcdl.testing.merge import Event
 from hpcdl.testing.options import command_line, python_arguments, write_options
 from hpcdl.testing.requirements import all_stacks
 from hpcdl.testing.selection import Listing, ListRequest, RunRequest
-from hpcdl_plugins.pytest_clean_up import hold, release
 from hpcdl_plugins.pytest_marks import FOLDER
 
 START_LIMIT_S = 180  # longer than the ranks' limit, so that they can dump their stacks first
@@ -65,9 +64,6 @@ class RankJob:
         # One seed gives a set the same order on all ranks and in each listing. In running tests it would hide bugs.
         if isinstance(request, ListRequest) and not os.environ.get("PYTHONHASHSEED", "").isdecimal():
             env["PYTHONHASHSEED"] = "0"
-        if isinstance(request, ListRequest):
-            hold(self.folder)
-            env["SLURM_OVERLAP"] = "1"  # while it is held, other steps need its cores
         with open(self.folder / "output", "wb") as file:
             output = None if self.is_uncaptured else file
             self.job = Job(
@@ -140,7 +136,6 @@ class RankJob:
 
     def wait(self) -> int | str:
         """Wait for the job to exit, and return its status."""
-        release(self.folder)
         with suppress(subprocess.TimeoutExpired):
             return self.status or self.job.process.wait(START_LIMIT_S)
         self.end_processes()

@@ -13,7 +13,6 @@ from hpcdl.testing.cases import Case, Function, Key, by_function, describe, with
 from hpcdl.testing.pairing import AmbiguousOrderError, pair
 from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
-from hpcdl_plugins.pytest_clean_up import files_with_clean_up
 from hpcdl_plugins.pytest_marks import ranks_of
 
 if TYPE_CHECKING:
@@ -67,13 +66,9 @@ class Listing(NamedTuple):
     """The files, each with the numbers of ranks of the tests that may be selected."""
     uncollected: tuple[str, ...]
     """The files and folders that have failed, skipped, or given no test."""
-    clean_up: set[str]
-    """The project's files with code that runs when this rank ends."""
 
 
-def list_cases(
-    link: Link, config: pytest.Config, items: Sequence[pytest.Item], request: ListRequest, notes: Mapping[str, Any]
-) -> Listing:
+def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, notes: Mapping[str, Any]) -> Listing:
     """Describe this rank's tests, in an order in which those at one position run together (collective)."""
     paths = {*request.paths}
     ordinary = [item for item in items if not ranks_of(item) and str(item.path) in paths]
@@ -88,8 +83,7 @@ def list_cases(
     arguments = {path: arguments_for(path, request.arguments) for path in {item.path for item in items}}
     wanted = [item for item in items if ranks_of(item) and may_be_selected(item, arguments[item.path])]
     empty_files = paths - {*map(str, arguments)}
-    sizes = {(str(item.path), ranks_of(item)) for item in wanted}
-    return Listing(cases, sizes, (*notes, *empty_files), files_with_clean_up(config))
+    return Listing(cases, {(str(item.path), ranks_of(item)) for item in wanted}, (*notes, *empty_files))
 
 
 def agree(
