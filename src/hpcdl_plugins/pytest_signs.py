@@ -20,7 +20,8 @@ import pytest
 from hpcdl_plugins import pytest_private as private
 from hpcdl_plugins.pytest_marks import CONFTEST_TEXTS, is_ranks_decorator
 
-OTHER_COMM = rb"def comm\(|(?<!usefixtures\()[\"'](\w+, *)*comm[\"',]|import .*\bcomm\b"
+DEFINES_NAMES = rb"(fixture\([^)]*name *= *|parametrize\(\s*(argnames *= *)?([\[(][^\])]*)?)"
+OTHER_COMM = rb"def comm\(|import .*\bcomm\b|" + DEFINES_NAMES + rb"[\"'](\w+, *)*comm[\"',]"
 """A file's own `comm`: a fixture that it defines, a name that it parametrizes, or one that it imports."""
 FIXTURES_PLUGIN = "hpcdl-fixtures"
 """The name of the plugin that holds our `comm`."""
@@ -69,7 +70,14 @@ def comm_users(file: pytest.Module) -> set[str]:
     while users := {name for name, parameters in functions if parameters & names} - names:
         names |= users
     has_test = any(name.startswith("test") or file.funcnamefilter(name) for name in names)
-    return names if has_test and not others_provide_comm(file.config.pluginmanager) else set()
+    is_used = has_test or names & fixtures_of_marks(file)
+    return names if is_used and not others_provide_comm(file.config.pluginmanager) else set()
+
+
+def fixtures_of_marks(file: pytest.Module) -> set[str]:
+    """Return the names that a file's text gives to the mark `usefixtures`."""
+    arguments = re.findall(rb"usefixtures\(([^)]*)", _read(file.path))
+    return {name.decode() for name in re.findall(rb"\w+", b" ".join(arguments))}
 
 
 def has_loaded_mpi() -> bool:

@@ -395,6 +395,19 @@ ASKED = {
     "undefined id": ("if False:\n    def test_a(comm): pass", ["test_it.py::test_a[np5]"], "5"),
     "undefined, not ranks": ("if False:\n    @ranks(4)\n    def test_a(): pass", ["-m", "not ranks"], ""),
     "by a fixture": ("if False:\n    def test_a(folder): pass", [], "2"),
+    "by usefixtures": ("if False:\n    @pytest.mark.usefixtures('cache', 'comm')\n    def test_a(): pass", [], "2"),
+    "beside a string": ("if False:\n    def test_a(comm): return {'comm': comm}", [], "2"),
+    "beside a value": (
+        "if False:\n    @pytest.mark.parametrize('x', ['comm'])\n    def test_a(x, comm): pass",
+        [],
+        "2",
+    ),
+    "a parameter": (
+        "if False:\n    @pytest.mark.parametrize(('x', 'comm'), [])\n    def test_a(x, comm): pass",
+        [],
+        "",
+    ),
+    "a named fixture": ("@pytest.fixture(name='comm')\ndef f(): pass\nif False:\n    def test_a(comm): pass", [], ""),
     "marked on ranks": ("if False:\n    pytestmark = ranks(3)\ndef test_a(): pass", [], "3"),
     "namesake": ("def test_a(): pass\nif False:\n    class TestA:\n        def test_a(self, comm): pass", [], "2"),
     "collected namesakes": (

@@ -17,7 +17,7 @@ from hpcdl.testing.cases import Function, function_of
 from hpcdl.testing.requirements import counts
 from hpcdl_plugins import pytest_private as private
 from hpcdl_plugins.pytest_marks import SIZE_IN_ID, has_other_ranks_mark, is_ranks_decorator, ranks_mark, ranks_of
-from hpcdl_plugins.pytest_signs import comm_users
+from hpcdl_plugins.pytest_signs import comm_users, fixtures_of_marks
 
 MAX_OPEN_WORDS = 8  # of an expression, since all their combinations are tried
 Test = ast.FunctionDef | ast.AsyncFunctionDef
@@ -101,11 +101,12 @@ def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item]) -> set[in
         marked_sizes = marked_sizes or {*counts(file.config, None)}
     sizes = marked_sizes - collected_sizes
     fixtures = comm_users(file)
+    has_comm_by_mark = bool(fixtures & fixtures_of_marks(file))
     for node in _uncollected_tests(file, tree, items):
         own_marks = _ranks_marks(node.decorator_list, variables)
         own_sizes = _numbers(own_marks)
         takes_comm = any(parameter.arg in fixtures for parameter in (*node.args.args, *node.args.kwonlyargs))
-        needs_ranks = takes_comm or (own_marks and not has_other_ranks_mark(file.config))
+        needs_ranks = takes_comm or has_comm_by_mark or (own_marks and not has_other_ranks_mark(file.config))
         sizes |= own_sizes or marked_sizes
         # A marked file that cannot be imported here may refuse the default numbers too.
         if needs_ranks and not own_sizes and (items or not marks):
