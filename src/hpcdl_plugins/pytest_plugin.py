@@ -64,9 +64,16 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Note the import path for the ranks, before pytest adds the folders of conftest files and tests."""
+    """Note the import path for the ranks, before pytest adds the folders of conftest files and tests.
+
+    In a listing job, begin to note which files the project creates.
+    """
     if IS_SUPPORTED:
         early_config.stash[INITIAL_PATH] = [*sys.path]
+    if FOLDER in os.environ:
+        from hpcdl_plugins.pytest_clean_up import guard_listing_job
+
+        guard_listing_job(early_config, Path(os.environ[FOLDER]))
 
 
 @pytest.hookimpl(tryfirst=True)  # other plugins and conftest files read the options when they are configured

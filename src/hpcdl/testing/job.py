@@ -24,6 +24,7 @@ from hpcdl.testing.merge import Event
 from hpcdl.testing.options import command_line, python_arguments, write_options
 from hpcdl.testing.requirements import all_stacks
 from hpcdl.testing.selection import Listing, ListRequest, RunRequest
+from hpcdl_plugins.pytest_clean_up import LISTS
 from hpcdl_plugins.pytest_marks import FOLDER
 
 START_LIMIT_S = 180  # longer than the ranks' limit, so that they can dump their stacks first
@@ -56,6 +57,8 @@ class RankJob:
         self.folder = Path(tempfile.mkdtemp(dir=parent, prefix="start-"))
         (self.folder / "request").write_bytes(pickle.dumps(request))
         write_options(config, self.folder, size, **options)
+        if isinstance(request, ListRequest):
+            (self.folder / LISTS).touch()
         self.unread: list[deque[Event]] = [deque() for _ in range(size)]
         self.offsets, self.status = [0] * size, ""
         self.has_begun_a_test = self.has_failure = False
