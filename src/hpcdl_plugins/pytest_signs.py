@@ -20,9 +20,9 @@ import pytest
 from hpcdl_plugins import pytest_private as private
 from hpcdl_plugins.pytest_marks import CONFTEST_TEXTS, is_ranks_decorator
 
-DEFINES_NAMES = rb"(fixture\([^)]*name *= *|parametrize\(\s*(argnames *= *)?([\[(][^\])]*)?)"
-OTHER_COMM = rb"def comm\(|import .*\bcomm\b|" + DEFINES_NAMES + rb"[\"'](\w+, *)*comm[\"',]"
-"""A file's own `comm`: a fixture that it defines, a name that it parametrizes, or one that it imports."""
+DEFINES_NAMES = rb"((fixture\(.*|\n\s*)name *= *|parametrize\(\s*(argnames *= *)?([\[(][^\])]*)?)"
+OTHER_COMM = rb"def comm\(|" + DEFINES_NAMES + rb"[\"'](\w+, *)*comm[\"',]"
+"""A file's own `comm`: a fixture that it defines, or a name that it parametrizes."""
 FIXTURES_PLUGIN = "hpcdl-fixtures"
 """The name of the plugin that holds our `comm`."""
 
@@ -63,6 +63,8 @@ def comm_users(file: pytest.Module) -> set[str]:
     text = _read(file.path)
     conftests = _conftest_text(file.config, file.path.parent)
     if not re.search(rb"comm\b", text + conftests) or re.search(OTHER_COMM, text) or b"def comm(" in conftests:
+        return set()
+    if _imports_fixture_comm(file):
         return set()
     signatures = re.findall(rb"def (\w+)\(([^)]*)", text + conftests)
     functions = [(name.decode(), {*re.findall(r"\w+", each.decode(errors="replace"))}) for name, each in signatures]
@@ -105,6 +107,13 @@ def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:
     folders = [*config.getini("norecursedirs"), "__pycache__"]
     is_environment = any(os.path.exists(path / name) for name in ("pyvenv.cfg", "conda-meta"))
     return is_environment or any(path.match(pattern) for pattern in folders)
+
+
+def _imports_fixture_comm(file: pytest.Module) -> bool:
+    """An imported `comm` may also be a module or a communicator. If the file may have skipped by MPI, ranks decide."""
+    if private.is_imported(file):
+        return private.fixture_name(vars(file.obj).get("comm"), "comm") == "comm"
+    return not has_loaded_mpi() and bool(re.search(rb"import .*\bcomm\b", _read(file.path)))
 
 
 def _conditional(path: Path) -> bytes:

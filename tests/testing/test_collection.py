@@ -407,7 +407,17 @@ ASKED = {
         [],
         "",
     ),
-    "a named fixture": ("@pytest.fixture(name='comm')\ndef f(): pass\nif False:\n    def test_a(comm): pass", [], ""),
+    "a named fixture": (
+        "@pytest.fixture(params=[int()], name='comm')\ndef f(): pass\nif False:\n    def test_a(comm): pass",
+        [],
+        "",
+    ),
+    "an imported module": ("import json as comm\nif False:\n    def test_a(comm): pass", [], "2"),
+    "another fixture": (
+        "def f(comm): pass\nif False:\n    @pytest.mark.usefixtures('cache')\n    def test_a(): pass",
+        [],
+        "",
+    ),
     "marked on ranks": ("if False:\n    pytestmark = ranks(3)\ndef test_a(): pass", [], "3"),
     "namesake": ("def test_a(): pass\nif False:\n    class TestA:\n        def test_a(self, comm): pass", [], "2"),
     "collected namesakes": (
@@ -447,8 +457,10 @@ def test_each_number_of_ranks_that_may_have_selected_tests_is_asked_once_for_all
 
 MARKED = "import pytest\n@pytest.mark.ranks(3)\ndef test_it(): pass"
 IMPORTS = "def test_plain(): pass\nif False:\n    {}"
+SKIPS = "import pytest, {}\npytest.skip('', allow_module_level=True)\ndef test_it(comm): pass"
 UNSEEN = {
     # The files, the arguments, and the numbers of ranks that are asked.
+    "a module comm": ({"test_a": SKIPS.format("sub.comm"), "sub/comm": ""}, [], "2"),
     "names of a module": ({"test_a": IMPORTS.format("from cases import *"), "cases": MARKED}, [], "3"),
     "a module": ({"test_a": IMPORTS.format("import sub.cases"), "sub/cases": MARKED}, ["test_a.py"], "3"),
     "relative": (
