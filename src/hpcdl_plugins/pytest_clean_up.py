@@ -1,74 +1,86 @@
-"""Keep the project's clean-up, at the end of a listing job, from removing files that the job has not created.
+"""Keep the project's clean-up, at the end of a listing job, from removing files that are older than the job.
 
 The starter has run the same set-up, and its tests are yet to come. It removes those files at its own end.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
+import struct
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from enum import IntEnum
-from functools import partial
+from functools import partial, update_wrapper
 from pathlib import Path
-from stat import S_ISDIR
 from typing import Any
 
 import pytest
 
 LISTS = "lists"
 """The file that marks the folder of a listing job. It is written just before the job starts."""
-
-
-class Origin(IntEnum):
-    """What a rank knows of a path. If it learns several of these, or the ranks differ, the highest holds."""
-
-    FOUND = 1
-    """It existed when the rank was about to create or write it."""
-    CREATED = 2
-    REPLACED = 3
-    """It existed before the job, whose set-up has removed it to create it anew."""
+AT_FDCWD, AT_SYMLINK_NOFOLLOW, STATX_BTIME = -100, 0x100, 0x800
+STATX = struct.Struct("I76xqI164x")
+"""Linux's `struct statx`: the mask of its valid fields, and the seconds and nanoseconds of the birth time."""
+LIBC = ctypes.CDLL(None)
 
 
 class RemovalGuard:
-    """Follows what this process creates and removes. Once `is_active` is set, it can remove only the job's files."""
+    """A plugin that wraps the functions of `os` by which `shutil` and `pathlib` remove files too."""
 
     def __init__(self, start_ns: int) -> None:
         self.start_ns = start_ns
-        self.origins: dict[Path, Origin] = {}
+        self.older: set[Path] = set()
+        """What a rank has found older than the job when it was about to change, replace or remove it."""
+        self.passed_over: set[Path] = set()
         self.is_active = False
-        sys.addaudithook(self._note_creation)
-        for name in ("remove", "unlink", "rmdir"):  # shutil and pathlib call these too
-            guarded = staticmethod(partial(self._remove, getattr(os, name)))
-            os.supports_dir_fd.add(guarded)
-            setattr(os, name, guarded)
+        sys.addaudithook(self._note_change)
+        for name in ("remove", "unlink", "rmdir"):
+            _wrap(name, self._remove)
+        _wrap("mkdir", self._make_folder)
 
-    def learn(self, origins: Iterable[tuple[Path, Origin]]) -> None:
-        """Take note of what this rank or another one has seen."""
-        for path, origin in origins:
-            self.origins[path] = max(origin, self.origins.get(path, origin))
+    def activate(self) -> None:
+        """Begin to pass over removals. Until then they belong to a set-up, which creates the files anew."""
+        self.is_active = True
 
-    def _note_creation(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.mkdir" or (event == "open" and arguments[2] & os.O_CREAT):
-            with suppress(OSError, TypeError, ValueError):  # the call itself raises that, or has got a descriptor
-                path = _real_path(arguments[0])
-                self.learn([(path, Origin.FOUND if os.path.lexists(path) else Origin.CREATED)])
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_sessionfinish(self) -> None:
+        """The clean-up begins."""
+        self.activate()
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_unconfigure(self) -> None:
+        """The clean-up begins here if the session has failed to start."""
+        self.activate()
+
+    def _note_change(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "os.utime" or (event == "open" and arguments[2] & os.O_CREAT):
+            self._note(arguments[0])
+        elif event == "os.rename":
+            self._note(arguments[1])
+
+    def _note(self, name: Any, dir_fd: int | None = None) -> Path | None:
+        """Note whether a path and its folder are older than the job. Return the real path, unless it is no name."""
+        with suppress(OSError, TypeError, ValueError):
+            path = Path("" if dir_fd is None else f"/proc/self/fd/{dir_fd}", os.fsdecode(name))
+            path = path.parent.resolve() / path.name
+            for each in {path, path.parent} - self.older:
+                if os.path.lexists(each) and birth_ns(each) <= self.start_ns:
+                    self.older.add(each)
+            return path
+        return None
 
     def _remove(self, remove: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
-        with suppress(OSError):  # `remove` raises it
-            if self._is_older_than_job(real_path := _real_path(path, dir_fd)):
-                if self.is_active:
-                    return
-                self.learn([(real_path, Origin.REPLACED)])
-        remove(path, dir_fd=dir_fd)
+        real_path = self._note(path, dir_fd)
+        if self.is_active and real_path and real_path in self.older:
+            self.passed_over.add(real_path)
+        else:
+            remove(path, dir_fd=dir_fd)
 
-    def _is_older_than_job(self, path: Path) -> bool:
-        status = path.lstat()
-        if any(self.origins.get(each) is Origin.CREATED for each in (path, *path.parents)):
-            return False
-        # Another rank or a compiled library may have created a file. A folder's time changes with its contents.
-        return path in self.origins or S_ISDIR(status.st_mode) or status.st_ctime_ns <= self.start_ns
+    def _make_folder(self, mkdir: Callable[..., None], path: Any, *arguments: Any, **keywords: Any) -> None:
+        """A clean-up may remove a folder and make it again, to empty it."""
+        if self._note(path) not in self.passed_over:
+            mkdir(path, *arguments, **keywords)
 
 
 GUARD = pytest.StashKey[RemovalGuard]()
@@ -76,11 +88,24 @@ GUARD = pytest.StashKey[RemovalGuard]()
 
 def guard_listing_job(config: pytest.Config, folder: Path) -> None:
     """Install the guard if this is the folder of a listing job."""
-    with suppress(FileNotFoundError):
-        config.stash[GUARD] = RemovalGuard((folder / LISTS).stat().st_ctime_ns)
+    if (folder / LISTS).exists():
+        guard = config.stash[GUARD] = RemovalGuard(birth_ns(folder / LISTS))
+        config.pluginmanager.register(guard, "hpcdl-clean-up")
+        config.add_cleanup(guard.activate)  # for exit handlers, if a conftest.py fails to load
 
 
-def _real_path(name: Any, dir_fd: int | None = None) -> Path:
-    """Return the absolute path of a file, or of a symbolic link itself."""
-    path = Path("" if dir_fd is None else f"/proc/self/fd/{dir_fd}", os.fsdecode(name))
-    return path.parent.resolve() / path.name
+def birth_ns(path: Path) -> int:
+    """Return when a file was created, or last changed if its file system keeps no birth time, as NFS often does not."""
+    status = ctypes.create_string_buffer(STATX.size)
+    if hasattr(LIBC, "statx"):
+        LIBC.statx(AT_FDCWD, bytes(path), AT_SYMLINK_NOFOLLOW, STATX_BTIME, status)
+    mask, seconds, nanoseconds = STATX.unpack(status)
+    return int(seconds * 10**9 + nanoseconds) if mask & STATX_BTIME else path.lstat().st_ctime_ns
+
+
+def _wrap(name: str, wrapper: Callable[..., None]) -> None:
+    """Replace a function of `os`. As a built-in function, the new one does not become a method in a class."""
+    original = getattr(os, name)
+    function = staticmethod(update_wrapper(partial(wrapper, original), original))
+    os.supports_dir_fd.add(function)
+    setattr(os, name, function)

@@ -66,7 +66,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Note the import path for the ranks, before pytest adds the folders of conftest files and tests.
 
-    In a listing job, begin to note which files the project creates.
+    In a listing job, begin to note which files the project changes.
     """
     if IS_SUPPORTED:
         early_config.stash[INITIAL_PATH] = [*sys.path]

@@ -79,9 +79,9 @@ PLUGIN = [Fault(*row) for row in [
      "if isinstance(request, ListRequest) and not",
      "if not"),
     ("a listing job's clean-up removes the starter's files",
-     "testing/rank.py", "testing/test_clean_up",
-     "guard.is_active = True",
-     "guard.is_active = False"),
+     "../hpcdl_plugins/pytest_clean_up.py", "testing/test_clean_up",
+     "self.is_active = True",
+     "self.is_active = False"),
     # ---- starting and ending
     ("ranks inherit MPI4PY_RC_INITIALIZE=0",
      "testing/job.py", "testing/test_starter",
