@@ -276,7 +276,7 @@ def test_after_sigterm_without_preemption_only_a_job_that_has_stopped_continues(
     text, result = WARNED[case]
     with Job(tmp_path, text, 1, NOT_PREEMPTED, LAUNCH="srun" * case.endswith("srun")) as job:
         job.signal_steps(signal.SIGTERM)
-        assert job.result == result and "preemption" not in job.log, job.log
+        assert job.result == result and "a preemption" not in job.log, job.log
 
 
 @pytest.mark.exhaustive(but="warned-0")

@@ -37,7 +37,7 @@ class Requeuer:
             reason = f"not every rank has confirmed the stop in {count} runs in a row, so the job may never save"
             job.warn(f"{reason}, and is not requeued. {REMEDY}")
         else:
-            job.warn(f"not every rank has confirmed the stop, which ends the job the third time in a row. {REMEDY}")
+            job.warn(f"not every rank has confirmed the stop; a third such stop in a row will end the job. {REMEDY}")
             if job.requeue(is_too_late):
                 return True
         remove(self._file)
