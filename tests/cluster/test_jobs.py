@@ -252,7 +252,7 @@ def test_sbatch_reads_a_quoted_value_as_it_was_given(slurm: Slurm, tmp_path: Pat
 @needs_mpich
 def test_each_rank_takes_the_gpu_of_its_local_rank(slurm: Slurm, tmp_path: Path) -> None:
     """SLURM's GPUs are not real here, and a job that cannot use those that it was given fails."""
-    job = slurm.submit("--gpus-per-node=2", RUN, ROOT / "jobs" / "gpu.py", cwd=tmp_path, env=variables())
+    job = slurm.submit("--gpus-per-node=2", RUN, "-m", "hpcdl.cli.gpu_example", cwd=tmp_path, env=variables())
     job.wait("FAILED")
     for rank in range(4):
         host, local = rank // 2 + 1, rank % 2

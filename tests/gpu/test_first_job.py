@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 
 import pages
 import pytest
@@ -60,9 +59,9 @@ def test_a_pages_program_with_cupy_runs(cupy, block, tmp_path):
 @pytest.mark.parametrize(("ranks", "hidden"), [(3, "torch"), (2, "cupy")])
 @pytest.mark.real_start
 @pytest.mark.exhaustive
-def test_the_example_runs_with_either_library_alone_from_a_copied_jobs_folder(cupy, gpu, tmp_path, ranks, hidden):
-    file = shutil.copy(pages.ROOT / "jobs" / "gpu.py", tmp_path)
-    program = f"import runpy, sys; sys.modules[{hidden!r}] = None; runpy.run_path({file!r}, run_name='__main__')"
+def test_the_example_runs_with_either_library_alone(cupy, gpu, ranks, hidden):
+    program = f"import runpy, sys; sys.modules[{hidden!r}] = None; "
+    program += "runpy.run_module('hpcdl.cli.gpu_example', run_name='__main__')"
     done = run_ranks(ranks, "-c", program, env=DEFAULT_ROUTE, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count(": right, route: ") == 4, done.stdout + done.stderr
     assert ("GB/s" in done.stdout) == ("FAKECUDA_BUILT" not in os.environ)
