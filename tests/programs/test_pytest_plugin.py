@@ -119,7 +119,8 @@ def test_fixtures_and_limits_work_on_ranks_and_a_broken_file_fails_only_its_own_
     write(tmp_path, test_a=broken, test_b=FIXTURES, test_c=absent)
     done = run(tmp_path, "--cache-clear", "--lf", "--continue-on-collection-errors")
     passed = ("test_alone", "test_torn_down_before[np2]", "test_cache[np2]", "test_no_limit[np2]")
-    expected = dict.fromkeys(passed, "passed") | dict.fromkeys(["test_broken[np2]", "test_a"], "failed")
+    failed = ("test_broken[np2]", "test_absent[np1]", "test_a")
+    expected = dict.fromkeys(passed, "passed") | dict.fromkeys(failed, "failed")
     assert (done.status, done.verdicts) == (1, expected), done.output
     assert not (tmp_path / "output").exists() and "ranks ended" not in done.texts["test_broken[np2]"]
     assert "no library" in done.texts["test_broken[np2]"]

@@ -67,6 +67,7 @@ def run_script(case, comm):
             ),
         ):
             warnings.simplefilter("always")
+            warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python's, at a loader's fork
             try:
                 result = fit(Task("files", tasks.model, *tasks.data(case), **functions), config, comm)
             except DataError as error:

@@ -80,8 +80,8 @@ def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, 
 @pytest.mark.parametrize("limit", [["--max-steps", 4], pytest.param([], marks=pytest.mark.exhaustive)], ids=str)
 def test_the_examples_are_trained_in_every_mode(train: Train, name: str, limit: list[object]) -> None:
     for mode in MODES:
-        backups = ["--backups", 0] * (mode == "backup-workers")
-        done = train(ROOT / "examples" / "tasks" / f"{name}.py", "--mode", mode, "--epochs", 1, *limit, *backups)
+        options = {"backup-workers": ["--backups", 0], "pipeline": ["--allow", "batch-norm"]}.get(mode, [])
+        done = train(ROOT / "examples" / "tasks" / f"{name}.py", "--mode", mode, "--epochs", 1, *limit, *options)
         refused = name == "gpt" and mode == "pipeline"
         assert done.returncode == (2 if refused else 0), (mode, done.stderr)
 
