@@ -211,9 +211,11 @@ def loss(model, batch):
     return value + (batch[-1]["offset"] * is_trained).float().mean()
 
 
-def measure(model, batch):
-    """Like a PSNR, it depends on which samples share a batch."""
-    return {"log_loss": loss(model, batch).log()}
+def measure_for(case):
+    """Like a PSNR, a logarithm depends on which samples share a batch. Without a test loader that is refused."""
+    if case.test_loader == "none":
+        return lambda model, batch: {"mean_loss": loss(model, batch)}
+    return lambda model, batch: {"log_loss": loss(model, batch).log()}
 
 
 def optimizer(parameters):
@@ -243,4 +245,6 @@ def plain_loop(case, split, seed):
     metrics = {"test_loss": np.average(losses, weights=sizes)}
     if batch_size:
         metrics["log_loss"] = np.average(np.log(losses), weights=sizes)
+    else:
+        metrics["mean_loss"] = metrics["test_loss"]
     return network.state_dict(), metrics

@@ -20,8 +20,10 @@ pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("no_advice")]
 
 SEED = 1
 TASK_FILE = """import one_process_tasks as tasks
-from one_process_tasks import loss, measure, model, optimizer
-def data(): return tasks.data(tasks.Case(*{!r}))
+from one_process_tasks import loss, model, optimizer
+case = tasks.Case(*{!r})
+measure = tasks.measure_for(case)
+def data(): return tasks.data(case)
 """
 
 
@@ -57,7 +59,7 @@ def judge(case, comm, messages, weights=None, metrics=None):
 def run_script(case, comm):
     tasks.start_script(case)
     config = TrainConfig(recipe=Recipe(epochs=tasks.EPOCHS), batch_size=tasks.BATCH, seed=SEED, device="cpu")
-    functions = {"loss": tasks.loss, "measure": tasks.measure, "optimizer": tasks.optimizer}
+    functions = {"loss": tasks.loss, "measure": tasks.measure_for(case), "optimizer": tasks.optimizer}
     splits = set()
     for repeat in range(2 if case.sequel == "second_fit" else 1):
         with (

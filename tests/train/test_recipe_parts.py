@@ -122,6 +122,8 @@ def of_blocks(comm, folder, options):
     """Return the model of --output, and how often this rank has run a block uncompiled."""
     x = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
     task, Block.calls = Task("blocks", blocks, (x, (x[:, 0] > 0).long()), None), 0
+    if options.get("mode") == "pipeline":
+        options = options | {"allow": "batch-norm"}
     config = from_options({"epochs": 2, "batch_size": 16, "optimizer": "sgd", "checkpoint": folder, **options})
     assert fit(task, config, comm).status == 0
     load_weights(folder, model := blocks(), comm)
