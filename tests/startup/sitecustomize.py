@@ -21,6 +21,8 @@ class FreezeDuringImports:
         specs = (getattr(sys.modules.get(large), "__spec__", None) for large in LARGE)
         if any(getattr(spec, "_initializing", False) for spec in specs):
             gc.freeze()
+        if name == "torch.utils.flop_counter":  # it would report that Triton, which is hidden below, is missing
+            sys.modules["logging"].getLogger(name).disabled = True
 
 
 sys.meta_path.insert(0, FreezeDuringImports)
