@@ -129,7 +129,7 @@ def test_mpi_starts_once_and_all_ranks_learn_why_a_group_is_refused(tmp_path):
     assert first[1] == third[0] and "not in the same earlier process group" in third[0]
     assert all("its world cannot change" in each for each in (first[2], second[1]))
     assert all("has already started MPI alone" in each for each in alone) and alone[0].startswith("on rank 1")
-    assert all("Intel(R) MPI Library cannot be started" in each and "by hpcdl run" in each for each in other)
+    assert all("Intel(R) MPI Library cannot be started" in each and "without spawn" in each for each in other)
 
 
 def test_under_the_variable_those_groups_stay_with_gloo(tmp_path):
