@@ -103,7 +103,10 @@ def alone(task, comm, **options):
     [
         (SameResultPipelineConfig(stages=4), {}),
         (SameResultPipelineConfig(stages=2, pipeline_schedule="gpipe", algorithm="ring"), {"clip_norm": 0.1}),
-        (SameResultPipelineConfig(stages=2, shard="optimizer"), {"precision": "fp16", "micro_batch": None}),
+        (
+            SameResultPipelineConfig(stages=2, shard="optimizer"),
+            {"precision": "fp16", "micro_batch": None, "allow": "batch-norm"},
+        ),
     ],
 )
 @pytest.mark.exhaustive(but="mode0-options0")
