@@ -23,6 +23,8 @@ from hpcdl_plugins.pytest_marks import CONFTEST_TEXTS, is_ranks_decorator
 DEFINES_NAMES = rb"((fixture\(.*|\n\s*)name *= *|parametrize\(\s*(argnames *= *)?([\[(][^\])]*)?)"
 OTHER_COMM = rb"def comm\(|" + DEFINES_NAMES + rb"[\"'](\w+, *)*comm[\"',]"
 """A file's own `comm`: a fixture that it defines, or a name that it parametrizes."""
+POSSIBLE_COMM = rb"import .*\bcomm\b|(?<!usefixtures\()[\"'](\w+, *)*comm[\"',]"
+"""What may be an imported fixture, a mock or a parameter, and may as well be a module or any other string."""
 FIXTURES_PLUGIN = "hpcdl-fixtures"
 """The name of the plugin that holds our `comm`."""
 
@@ -64,7 +66,7 @@ def comm_users(file: pytest.Module) -> set[str]:
     conftests = _conftest_text(file.config, file.path.parent)
     if not re.search(rb"comm\b", text + conftests) or re.search(OTHER_COMM, text) or b"def comm(" in conftests:
         return set()
-    if _imports_fixture_comm(file):
+    if _has_foreign_comm(file):
         return set()
     signatures = re.findall(rb"def (\w+)\(([^)]*)", text + conftests)
     functions = [(name.decode(), {*re.findall(r"\w+", each.decode(errors="replace"))}) for name, each in signatures]
@@ -109,11 +111,11 @@ def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:
     return is_environment or any(path.match(pattern) for pattern in folders)
 
 
-def _imports_fixture_comm(file: pytest.Module) -> bool:
-    """An imported `comm` may also be a module or a communicator. If the file may have skipped by MPI, ranks decide."""
+def _has_foreign_comm(file: pytest.Module) -> bool:
+    """Return whether a file gets its `comm` from elsewhere. If it may have skipped itself by MPI, the ranks decide."""
     if private.is_imported(file):
         return private.fixture_name(vars(file.obj).get("comm"), "comm") == "comm"
-    return not has_loaded_mpi() and bool(re.search(rb"import .*\bcomm\b", _read(file.path)))
+    return not has_loaded_mpi() and bool(re.search(POSSIBLE_COMM, _read(file.path)))
 
 
 def _conditional(path: Path) -> bytes:

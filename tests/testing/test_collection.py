@@ -361,6 +361,16 @@ def test_a_suite_with_its_own_comm_launches_no_ranks(tmp_path, monkeypatch, sour
     assert [*done.verdicts.values()] == ["passed"] and not (tmp_path / "launched").exists(), done.output
 
 
+@pytest.mark.parametrize("has_loaded_mpi", [False, True])
+def test_a_skipped_file_that_may_mock_comm_is_left_to_ranks_only_beside_mpi(tmp_path, monkeypatch, has_loaded_mpi):
+    skips = "import pytest\npytest.importorskip('absent')\n@patch.object(app, 'comm')\ndef test_it(comm): pass"
+    write(tmp_path, test_it=skips)
+    monkeypatch.setattr(pytest_signs, "has_loaded_mpi", lambda: has_loaded_mpi)
+    use_launcher(tmp_path, monkeypatch, "touch launched")
+    done = run_here(tmp_path, "--collect-only")
+    assert (tmp_path / "launched").exists() == has_loaded_mpi, done.output
+
+
 @pytest.mark.parametrize("launcher", ["missing", "broken"])
 def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monkeypatch, launcher):
     skips = "import pytest\npytest.skip('alone', allow_module_level=True)\n@pytest.mark.ranks(3)\ndef test_it(): pass"
@@ -418,6 +428,7 @@ ASKED = {
         [],
         "",
     ),
+    "argnames": ("if False:\n    @pytest.mark.parametrize(argnames='comm')\n    def test_a(comm): pass", [], ""),
     "marked on ranks": ("if False:\n    pytestmark = ranks(3)\ndef test_a(): pass", [], "3"),
     "namesake": ("def test_a(): pass\nif False:\n    class TestA:\n        def test_a(self, comm): pass", [], "2"),
     "collected namesakes": (
