@@ -44,8 +44,13 @@ class RemovalGuard:
         self.is_active = True
 
     @pytest.hookimpl(tryfirst=True)
+    def pytest_runtestloop(self) -> None:
+        """The job runs no test, so only the clean-up is left. The project's hooks for it may come before ours."""
+        self.activate()
+
+    @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self) -> None:
-        """The clean-up begins."""
+        """The clean-up begins here if the collection has failed."""
         self.activate()
 
     @pytest.hookimpl(tryfirst=True)
@@ -54,7 +59,7 @@ class RemovalGuard:
         self.activate()
 
     def _note_change(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.utime" or (event == "open" and arguments[2] & os.O_CREAT):
+        if event in ("os.chmod", "os.link", "os.utime") or (event == "open" and arguments[2] & os.O_CREAT):
             self._note(arguments[0])
         elif event == "os.rename":
             self._note(arguments[1])
@@ -65,10 +70,15 @@ class RemovalGuard:
             path = Path("" if dir_fd is None else f"/proc/self/fd/{dir_fd}", os.fsdecode(name))
             path = path.parent.resolve() / path.name
             for each in {path, path.parent} - self.older:
-                if os.path.lexists(each) and birth_ns(each) <= self.start_ns:
+                if os.path.lexists(each) and self._is_older(each):
                     self.older.add(each)
             return path
         return None
+
+    def _is_older(self, path: Path) -> bool:
+        """A hard link has the birth time of its file, so it is only as old as its folder."""
+        is_hard_link = path.is_file(follow_symlinks=False) and path.lstat().st_nlink > 1
+        return birth_ns(path) <= self.start_ns and (not is_hard_link or self._is_older(path.parent))
 
     def _remove(self, remove: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
         real_path = self._note(path, dir_fd)

@@ -6,7 +6,7 @@ import pytest
 from testing.projects import run, write
 
 CONFTEST = """
-import atexit, os, pathlib, shutil, subprocess, tempfile
+import atexit, os, pathlib, pytest, shutil, subprocess, tempfile
 from mpi4py import MPI
 comm = MPI.COMM_WORLD
 def on_rank(rank, function):
@@ -16,6 +16,7 @@ def remove_tree(name): shutil.rmtree(name, ignore_errors=True)
 def renew(name): remove_tree(name), os.makedirs(f"{name}/inner"), open(f"{name}/inner/data", "w").close()
 
 assert os.remove.__name__ == "remove"  # pytest makes ids of it
+assert {os.unlink, os.rmdir, os.mkdir} <= os.supports_dir_fd
 
 # What the starter has as well.
 os.makedirs("kept/exit", exist_ok=True)
@@ -26,7 +27,7 @@ on_rank(0, lambda: pathlib.Path("kept/written").write_text("data"))
 on_rank(0, lambda: pathlib.Path("kept/touched").touch())
 on_rank(0, lambda: os.replace(tempfile.mkstemp(dir=".")[1], "kept/replaced"))
 on_rank(0, lambda: subprocess.call("echo data > kept/by_program", shell=True))
-os.makedirs("kept/logs", exist_ok=True)
+if not os.path.exists("kept/logs"): os.mkdir("kept/logs")
 
 # What only the ranks have.
 os.makedirs("own", exist_ok=True)
@@ -34,6 +35,7 @@ if comm.size > 1:
     open(f"kept/logs/{comm.rank}", "w").close()
     folder = on_rank(0, lambda: tempfile.mkdtemp(dir="own"))
     os.makedirs(f"{folder}/inner", exist_ok=True)
+    on_rank(0, lambda: os.link("for_the_ranks", f"{folder}/hard_link"))
     on_rank(0, lambda: os.mkdir("own/lock"))
     os.makedirs("own/lock", exist_ok=True)
     on_rank(0, lambda: subprocess.call(["mkdir", "-p", "own/by_program/inner"]))
@@ -46,6 +48,7 @@ def clean_up():
     if comm.size > 1:
         shutil.rmtree(folder), os.rmdir("own/lock"), shutil.rmtree("own/by_program"), os.unlink(b"own/link")
         os.remove("for_the_ranks")
+@pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish(): on_rank(1, clean_up)
 """
 TESTS = """
