@@ -11,7 +11,7 @@ import struct
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, update_wrapper
+from functools import update_wrapper
 from pathlib import Path
 from typing import Any
 
@@ -113,9 +113,23 @@ def birth_ns(path: Path) -> int:
     return int(seconds * 10**9 + nanoseconds) if mask & STATX_BTIME else path.lstat().st_ctime_ns
 
 
+class _Replacement:
+    """Has the name and the text of a built-in function, and likewise does not become a method in a class."""
+
+    def __init__(self, original: Callable[..., None], wrapper: Callable[..., None]) -> None:
+        self._original = original
+        self._wrapper = wrapper
+        update_wrapper(self, original)
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> None:
+        self._wrapper(self._original, *arguments, **keywords)
+
+    def __repr__(self) -> str:
+        return repr(self._original)
+
+
 def _wrap(name: str, wrapper: Callable[..., None]) -> None:
-    """Replace a function of `os`. As a built-in function, the new one does not become a method in a class."""
-    original = getattr(os, name)
-    function = staticmethod(update_wrapper(partial(wrapper, original), original))
+    """Replace a function of `os`."""
+    function = _Replacement(getattr(os, name), wrapper)
     os.supports_dir_fd.add(function)
     setattr(os, name, function)

@@ -15,7 +15,7 @@ def on_rank(rank, function):
 def remove_tree(name): shutil.rmtree(name, ignore_errors=True)
 def renew(name): remove_tree(name), os.makedirs(f"{name}/inner"), open(f"{name}/inner/data", "w").close()
 
-assert os.remove.__name__ == "remove"  # pytest makes ids of it
+assert (os.remove.__name__, repr(os.remove)) == ("remove", "<built-in function remove>")  # they tell cases apart
 assert {os.unlink, os.rmdir, os.mkdir} <= os.supports_dir_fd
 
 # What the starter has as well.
