@@ -48,8 +48,11 @@ def copy_outside(folder):
 
 def run(folder, *words, ranks=0, start=("-m", "pytest"), **variables):
     """Run pytest as a program, under mpiexec if `ranks` is given. No process is a fork, also in a module's fixture."""
-    # The plugin of hypothesis would cost each process a second.
-    arguments = [*start, JUNIT, "--color=no", "-p", "no:hypothesispytest", *words]
+    # Each process would import these plugins for longer than it runs.
+    unused = ["hypothesispytest", "anyio", "huggingface_hub"]
+    if not any("--cov" in str(word) for word in words):
+        unused.append("pytest_cov")
+    arguments = [*start, JUNIT, "--color=no", *(word for name in unused for word in ("-p", f"no:{name}")), *words]
     with pytest.MonkeyPatch.context() as patch:
         for name in (fork_server.FOLDER, "PYTEST_ADDOPTS", "CI"):  # with CI set, pytest repeats all messages
             patch.delenv(name, raising=False)
