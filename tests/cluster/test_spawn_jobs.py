@@ -50,7 +50,7 @@ if __name__ == "__main__":
     torch.multiprocessing.spawn(work, sys.argv[1:], nprocs=1)
 """
 CASES = {  # the tracker, the launcher, the ranks on each node, the program, the request, and who saves
-    "mpich": (TASKS, "mpich", 2, "preemption", "file", "01"),
+    "mpich-file": (TASKS, "mpich", 2, "preemption", "file", "01"),
     "openmpi": (TASKS, "openmpi", 1, "own_flag", "file", "01"),
     "openmpi-preempted": (TASKS, "openmpi", 2, "own_flag", "preempt", "01"),
     "openmpi-left_waiting": (TASKS, "openmpi", 1, "left_waiting", "USR1", "0"),
@@ -60,7 +60,7 @@ CASES = {  # the tracker, the launcher, the ranks on each node, the program, the
 }
 
 
-@pytest.mark.exhaustive(but="mpich")
+@pytest.mark.exhaustive(but="mpich-file")
 @pytest.mark.parametrize("case", CASES)
 def test_a_request_reaches_the_workers_and_their_status_the_job(tmp_path, tmp_path_factory, case):
     tracker, launcher, per_node, way, request, savers = CASES[case]

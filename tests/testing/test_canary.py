@@ -54,6 +54,7 @@ def problem(folder):
     return f"{done.stdout}{done.stderr}\nExpected status 1 and {expected},\ngot {done.returncode} and {found}"
 
 
+@pytest.mark.thorough  # make test has run it as a program
 @pytest.mark.real_start
 def test_a_failure_on_any_rank_and_a_crash_at_exit_fail_their_tests(tmp_path, monkeypatch):
     monkeypatch.setenv("CI", "true")

@@ -59,8 +59,10 @@ def test_objects_of_any_length_arrive_as_by_mpi4py(comm: MPI.Intracomm) -> None:
         for make in str, list, lambda text: np.frombuffer(bytearray(text.encode()), np.uint8):
             mine = make(str(comm.rank) * (length + comm.rank))
             root = length % comm.size
-            np.testing.assert_equal(broadcast_object(mine, comm, root=root), comm.bcast(mine, root))
-            np.testing.assert_equal(allgather_object(mine, comm), comm.allgather(mine))
+            found = [broadcast_object(mine, comm, root=root), *allgather_object(mine, comm)]
+            for ours, theirs in zip(found, [comm.bcast(mine, root), *comm.allgather(mine)], strict=True):
+                assert type(ours) is type(theirs)
+                np.testing.assert_array_equal(ours, theirs, strict=True)
     assert (
         broadcast_object(np.zeros(2), comm).flags.writeable and allgather_object(np.zeros(2), comm)[0].flags.writeable
     )
