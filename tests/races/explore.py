@@ -145,7 +145,8 @@ def explore(name, scenarios, options):
         getattr(scenarios, name)(run)
         scenarios.check_at_rest()
         limited += run.has_met_limit
-        for stop, visits in run.visits.items() if count > 1 else ():  # the first run sets up, which no other does
+        visited = dict(run.visits)  # a copy, as another thread may still be noting its last visit
+        for stop, visits in visited.items() if count > 1 else ():  # the first run sets up, which no other does
             if re.search(options.only, "{} {}:{}".format(*stop)) and crc32(repr(stop).encode()) % parts == part:
                 seen[stop] = plan[0], visits
         if run.hit.is_set():
