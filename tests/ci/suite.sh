@@ -38,8 +38,8 @@ newest() {
     bash tests/ci/newest.sh
     eval ".venv-newest/bin/python -m pytest ${TESTS:-${tests[*]}} ${ARGS-}"  # as make does, for the quotes in ARGS
     .venv-newest/bin/python -m pytest --tiers="${TIERS:-quick,thorough}" \
-        tests/programs/test_torchrun.py tests/launch/test_plain_mpiexec.py \
-        -k 'same_weights or survivors or names_hpcdl or plain_mpiexec'
+        tests/programs/test_torchrun.py tests/launch/test_plain_mpiexec.py tests/torch/ddp/test_compiled_code.py \
+        -k 'same_weights or survivors or names_hpcdl or plain_mpiexec or compiled_code'
 }
 
 oldest() {
