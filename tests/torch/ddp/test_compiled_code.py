@@ -109,6 +109,15 @@ def test_compiling_a_wrapper_with_exact_sums_compiles_its_module_once(comm):
 
 
 @pytest.mark.ranks(2)
+def test_nothing_of_the_gradient_hooks_is_compiled(comm):
+    torch.compiler.reset()
+    loss = DistributedDataParallel(nn.Linear(1, 1, bias=False), comm)(torch.ones(1)).sum()
+    graphs = []
+    torch.compile(lambda: loss.backward(), backend=lambda graph, _: graphs.append(graph) or graph)()
+    assert not graphs
+
+
+@pytest.mark.ranks(2)
 def test_nothing_of_a_sharded_step_is_compiled(comm):
     torch.compiler.reset()
     model, optimizer = distributed(network("sharded"), "sharded", comm)
