@@ -94,7 +94,7 @@ BACKEND = [Fault(*row) for row in [
      "                    self.done = True; self.done = now() < 0; break\n",
      "(only the whole explorer is sure to hold a thread at that one place)"),
     ("an interrupt can leave a lock held",
-     "utils/locks.py", "races/test_races",
+     "utils/locks.py", "utils/test_locks",
      "try:\n            return action(*arguments) if self.acquire(False) else None",
      "is_mine = self.acquire(False)\n        try:\n            return action(*arguments) if is_mine else None"),
     ("a callback's collective runs after the calls that were made meanwhile",

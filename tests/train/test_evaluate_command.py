@@ -157,6 +157,27 @@ def test_it_gives_the_runs_own_figure_or_refuses_another_training_set(hpcdl, tra
     assert metrics(hpcdl(f"{evaluate} --data 1 --allow data"))["test_loss"] != expected
 
 
+GROWING = """
+import os, torch
+class OnDisk(torch.utils.data.Dataset):
+    def __len__(self): return int(os.environ["SAMPLES"])
+    def __getitem__(self, index): return torch.ones(2), 0
+def model(): return torch.nn.Linear(2, 2)
+def data(): return OnDisk(), OnDisk()
+"""
+
+
+@pytest.mark.ranks(2)
+def test_a_training_set_that_has_grown_is_refused_although_it_begins_alike(hpcdl, comm, folder, monkeypatch):
+    if comm.rank == 0:
+        (folder / "growing.py").write_text(GROWING)
+    monkeypatch.setenv("SAMPLES", "16")
+    hpcdl("train growing.py --epochs 1 --batch-size 4 --output grown")
+    hpcdl("evaluate growing.py --from grown")
+    monkeypatch.setenv("SAMPLES", "20")
+    assert "trained on other samples" in hpcdl("evaluate growing.py --from grown", 2).stderr
+
+
 @pytest.mark.ranks(2)
 @pytest.mark.thorough
 def test_an_older_record_is_used_as_far_as_it_goes_and_a_damaged_one_is_refused(hpcdl, trained, comm, folder):
