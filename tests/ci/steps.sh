@@ -20,7 +20,8 @@ launches() {
     bound_step 0 make test TIERS=thorough TESTS="${programs[*]}"
     bound_step 0 tests/ci/suite.sh finetune
     step tests/ci/suite.sh cluster
-    step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages_between_hosts}.py  # under Open MPI
+    step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages_between_hosts}.py \
+        tests/cluster/test_launchers.py -k 'not test_launchers.py or lost_launcher'  # under Open MPI
     remaining_steps
 }
 

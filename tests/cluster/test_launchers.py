@@ -49,8 +49,9 @@ def start(hosts, folder, host, line, last="0", **variables):
     (own := folder / str(host)).mkdir(exist_ok=True)
     (own / "program.py").write_text(PROGRAM)
     command = [sys.executable, "-m", "hpcdl", "run", *line.split(), "program.py", f"argument {host}", last]
-    env = environment() | NETWORK | {"HOME": str(folder), "OF_NODE": str(host)} | variables
+    env = environment() | NETWORK | {"HOME": str(folder), "OF_NODE": str(host)}
     env.pop("MPIEXEC", None)
+    env |= variables
     inside = hosts.command(host, ["sh", "-c", 'cd "$0" && echo $$ > pid && exec "$@"', str(own), *command])
     return subprocess.Popen(inside, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
@@ -99,6 +100,25 @@ def test_the_end_of_any_launcher_ends_the_job(hosts, tmp_path, host, number):
     statuses, said = ended(*launchers)
     assert all(statuses) and (number == signal.SIGTERM or "is gone" in said[2 - host]), said
     assert number != signal.SIGTERM or statuses[0] == statuses[1]
+
+
+SLOW_MPIEXEC = """#!/bin/sh
+{} "$@" &
+trap 'sleep 1; kill $!' TERM
+wait $! || wait $!
+"""
+
+
+def test_a_lost_launcher_leaves_no_rank_behind_where_mpiexec_gets_its_signal_late(hosts, tmp_path):
+    slow = tmp_path / "mpiexec"
+    slow.write_text(SLOW_MPIEXEC.format(Path(sys.executable).with_name("mpiexec")))
+    slow.chmod(0o700)
+    line = TORCHTITAN.replace("node 2", "node 1")
+    launchers = [start(hosts, tmp_path, each, line, "sleep", MPIEXEC=str(slow)) for each in (1, 2)]
+    until(lambda: len([*tmp_path.glob("*/rank*")]) == 2, lambda: "", "the ranks run")
+    os.kill(int((tmp_path / "1/pid").read_text()), signal.SIGKILL)
+    statuses, said = ended(*launchers)
+    assert statuses[1] == 1 and "is gone" in said[1], said
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,7 @@ class FirstLauncher:
         self._ranks, self._members = ranks, {member.address: member for member in members}
         self._address = members[0].link.connection.getsockname()[0] if members else "localhost"
         self._agents: dict[str, Link] = {}
+        self._vendor = ""
         self.lost: list[str] = []
         """The hosts whose launchers have gone."""
 
@@ -94,6 +95,7 @@ class FirstLauncher:
         counts = {self._address: self._ranks} | {name: member.node.ranks for name, member in self._members.items()}
         hosts = ",".join(f"{name}:{count}" for name, count in counts.items())
         words, vendor = supervisor.mpiexec()
+        self._vendor = vendor
         if vendor == supervisor.OPEN_MPI:
             # Each setting under its name in Open MPI 5, and in 4.
             for prefix, plm, runtime in ("PRTE", "ssh", "prte"), ("OMPI", "rsh", "orte"):
@@ -135,7 +137,8 @@ class FirstLauncher:
         if member.link.connection.fileno() >= 0:
             self.lost.append(member.node.host)
             print(f"hpcdl run: the launcher on {member.node.host} is gone, which ends the job", file=sys.stderr)
-            if link := self._agents.get(member.address):
+            # Hydra waits for its ssh. If Open MPI's fails, mpiexec exits at once and leaves its own ranks running.
+            if self._vendor != supervisor.OPEN_MPI and (link := self._agents.get(member.address)):
                 link.send(exit=agent.LOST)
             os.kill(os.getpid(), signal.SIGTERM)
 
