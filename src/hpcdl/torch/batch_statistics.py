@@ -26,13 +26,20 @@ CONSTRUCTORS = {"new_full", "new_zeros", "new_ones", "new_empty", "new_tensor"}
 """Methods that do not read their tensor."""
 CHECKS = {"isfinite", "isinf", "isnan"}
 """Functions of whose result `all` and `any` serve assertions, and are not followed."""
+COMBINED_CHECKS = {"__or__", "__and__", "__invert__", "logical_or", "logical_and", "logical_not", "sum"}
+"""Functions that make another check of checks. A comparison of one with 0 is an assertion too."""
 RESHAPES = {"view", "view_as", "reshape", "reshape_as", "flatten", "unflatten"}
 """Functions that keep the order of the elements."""
 PERMUTATIONS = {"permute", "transpose", "t", "T", "mT", "movedim", "moveaxis", "swapaxes", "swapdims"}
-ANY_LAYOUT = {"contiguous", "clone", "to", "float", "batch_norm"}
+ANY_LAYOUT = {"contiguous", "clone", "to", "type_as", "float", "double", "half", "bfloat16", "batch_norm"}
 """Functions that keep the shape, and are right wherever the samples' dimension is."""
-ROW_WISE = {*DIM_POSITIONS, "add", "sub", "mul", "div", "relu", "leaky_relu", "gelu", "silu", "sigmoid", "tanh"}
-"""The only other functions that are followed while a sample has several rows."""
+ROW_WISE = {
+    *DIM_POSITIONS,
+    *("add", "sub", "mul", "div", "neg", "abs", "pow", "sqrt", "rsqrt", "exp", "log", "clamp", "where", "dropout"),
+    *("relu", "relu6", "leaky_relu", "prelu", "elu", "selu", "celu", "gelu", "silu", "mish", "softplus"),
+    *("sigmoid", "tanh", "hardsigmoid", "hardswish", "hardtanh"),
+}
+"""The only other functions that are followed while a sample has several rows, also in their in-place forms."""
 
 
 class Origin(NamedTuple):
@@ -69,10 +76,11 @@ class LocalStatistics:
         operands = [tensor for tensor in tensors_in((args, kwargs)) if tensor in self._origins]
         origins = [self._origins[operand] for operand in operands]
         origins += [origin for number, origin in self._numbers if any(number is argument for argument in args)]
-        is_assertion = name in ("all", "any") and all(each in self._checks for each in operands) and not result.dim()
+        is_of_checks = all(each in self._checks for each in operands)
+        is_assertion = is_of_checks and _is_verdict(name, args) and not result.dim()
         if not origins or name in CONSTRUCTORS or is_assertion:
             return
-        if name in CHECKS:
+        if name in CHECKS or (name in COMBINED_CHECKS and is_of_checks):
             self._checks[result] = True
         inherited = _joined(origins)
         if name in EXITS:
@@ -126,11 +134,18 @@ class LocalStatistics:
             return Origin(name if is_per_channel else None, name)
         keeps_rows = has_batch_size
         if other_rows := {len(each) for each in operands if each.dim()} - self._batch_sizes:
-            keeps_rows = name in ROW_WISE and other_rows == {*result.shape[:1]}
+            keeps_rows = name.removesuffix("_") in ROW_WISE and other_rows == {*result.shape[:1]}
         if not keeps_rows or name in OPAQUE:
             return Origin(doubt=name)
         is_moved = any(self._origins[operand].sample_dim or _is_transposed(result, operand) for operand in operands)
         return Origin(doubt=name if is_moved else None)
+
+
+def _is_verdict(name: str, args: Sequence[Any]) -> bool:
+    """Return whether the call is `all`, `any`, or a comparison with 0."""
+    if name in ("__eq__", "eq", "ne", "gt"):
+        return len(args) == 2 and isinstance(args[1], int) and args[1] == 0
+    return name in ("all", "any")
 
 
 def _is_transposed(result: Tensor, operand: Tensor) -> bool:

@@ -164,6 +164,25 @@ class Permuted(nn.BatchNorm2d):
         return super().forward(x.transpose(0, 3).contiguous()).permute(3, 1, 2, 0).relu()
 
 
+class OverPixels(nn.BatchNorm2d):
+    def forward(self, x):
+        assert x.isnan().sum() == 0 and not (x.isnan() | x.isinf()).any()
+        rows = x.reshape(-1, 4, 1, 1).double()
+        y = functional.dropout(functional.hardswish(super().forward(rows)), 0.0)
+        y += rows
+        return y.type_as(x).view_as(x)
+
+
+class ByFiniteMask(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) * x.isfinite().all(0, keepdim=True)
+
+
+class ByFiniteCount(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) / x.isfinite().sum()
+
+
 class Declared(nn.BatchNorm2d):
     keeps_samples_apart = True
 
@@ -220,7 +239,7 @@ def assert_trains_as_one_process(model, plain, comm, call=None):
 
 
 @pytest.mark.parametrize(
-    "kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated, FrozenByHand, Logging]
+    "kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated, FrozenByHand, Logging, OverPixels]
 )
 @pytest.mark.thorough(only="Nested")
 def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
@@ -249,7 +268,7 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
 
 
 @pytest.mark.parametrize(
-    "kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, InHalves, InPairs, ByLayerNorm, ByLargest]
+    "kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, InHalves, InPairs, ByLayerNorm, ByLargest, ByFiniteMask]
 )
 def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
     model = convert_sync_batchnorm(network(kind), comm)
@@ -257,9 +276,10 @@ def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
         model(batch(0, comm)[1])  # as many samples as channels
 
 
-def test_a_statistic_of_a_check_for_finite_values_is_refused_as_any_other(comm):
-    with pytest.raises(ValueError, match=r"uses the mean\(\) of this rank's batch"):
-        convert_sync_batchnorm(network(ByFiniteShare), comm)(batch(0, comm)[1])
+@pytest.mark.parametrize(("kind", "name"), [(ByFiniteShare, "mean"), (ByFiniteCount, "sum")])
+def test_a_statistic_of_a_check_for_finite_values_is_refused_as_any_other(comm, kind, name):
+    with pytest.raises(ValueError, match=rf"uses the {name}\(\) of this rank's batch"):
+        convert_sync_batchnorm(network(kind), comm)(batch(0, comm)[1])
 
 
 def test_one_rank_may_use_a_subclass_whose_samples_cannot_be_followed(comm):
