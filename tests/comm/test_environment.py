@@ -192,6 +192,9 @@ model = torch.nn.Linear(2, 1)
 optimizer, scaler = torch.optim.SGD(model.parameters()), ht.GradScaler()
 scaler.scale(model(ht.zeros(2))).backward()
 scaler.step(optimizer), scaler.update()
+scaler.scale(model(ht.zeros(2)) * torch.inf).backward()
+scaler.step(optimizer), scaler.update()
+assert scaler.skipped
 ht.save_checkpoint("saved", model=model, step=7)
 assert ht.load_checkpoint("saved", model=model).step == 7
 with pytest.raises(hpcdl.HpcdlError, match="torchrun starts no MPI"):
