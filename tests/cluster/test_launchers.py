@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -44,14 +45,13 @@ def hosts():
         yield hosts
 
 
-def start(hosts, folder, host, line, last="0", **variables):
+def start(hosts, folder, host, line, last="0", program=PROGRAM, **variables):
     """Start a launcher in a directory of its own, with an argument and a variable of its own."""
     (own := folder / str(host)).mkdir(exist_ok=True)
-    (own / "program.py").write_text(PROGRAM)
+    (own / "program.py").write_text(program)
     command = [sys.executable, "-m", "hpcdl", "run", *line.split(), "program.py", f"argument {host}", last]
-    env = environment() | NETWORK | {"HOME": str(folder), "OF_NODE": str(host)}
+    env = environment() | NETWORK | {"HOME": str(folder), "OF_NODE": str(host)} | variables
     env.pop("MPIEXEC", None)
-    env |= variables
     inside = hosts.command(host, ["sh", "-c", 'cd "$0" && echo $$ > pid && exec "$@"', str(own), *command])
     return subprocess.Popen(inside, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
@@ -91,34 +91,42 @@ def test_variables_name_the_nodes_and_all_launchers_end_with_the_status_of_the_l
     assert seen(tmp_path) == expected([(1, 0, 0), (2, 0, 1), (2, 1, 1)], restarts=1)
 
 
+def sleeping_job(hosts, folder, program=PROGRAM):
+    """Return the launchers of a job whose ranks are outside MPI. Host 2 has the first launcher."""
+    launchers = [
+        start(hosts, folder, each, TORCHTITAN.replace("node 2", "node 1"), "sleep", program) for each in (1, 2)
+    ]
+    until(lambda: len([*folder.glob("*/rank*")]) == 2, lambda: "", "the ranks run")
+    return launchers
+
+
 @pytest.mark.parametrize(("host", "number"), [(1, signal.SIGTERM), (1, signal.SIGKILL), (2, signal.SIGKILL)])
 @pytest.mark.exhaustive(but="1-15")
 def test_the_end_of_any_launcher_ends_the_job(hosts, tmp_path, host, number):
-    launchers = [start(hosts, tmp_path, each, TORCHTITAN.replace("node 2", "node 1"), "sleep") for each in (1, 2)]
-    until(lambda: len([*tmp_path.glob("*/rank*")]) == 2, lambda: "", "the ranks run")
+    launchers = sleeping_job(hosts, tmp_path)
     os.kill(int((tmp_path / str(host) / "pid").read_text()), number)
     statuses, said = ended(*launchers)
     assert all(statuses) and (number == signal.SIGTERM or "is gone" in said[2 - host]), said
     assert number != signal.SIGTERM or statuses[0] == statuses[1]
 
 
-SLOW_MPIEXEC = """#!/bin/sh
-{} "$@" &
-trap 'sleep 1; kill $!' TERM
-wait $! || wait $!
-"""
-
-
-def test_a_lost_launcher_leaves_no_rank_behind_where_mpiexec_gets_its_signal_late(hosts, tmp_path):
-    slow = tmp_path / "mpiexec"
-    slow.write_text(SLOW_MPIEXEC.format(Path(sys.executable).with_name("mpiexec")))
-    slow.chmod(0o700)
-    line = TORCHTITAN.replace("node 2", "node 1")
-    launchers = [start(hosts, tmp_path, each, line, "sleep", MPIEXEC=str(slow)) for each in (1, 2)]
-    until(lambda: len([*tmp_path.glob("*/rank*")]) == 2, lambda: "", "the ranks run")
+@pytest.mark.exhaustive
+def test_a_lost_launcher_also_ends_ranks_that_ignore_sigterm(hosts, tmp_path):
+    launchers = sleeping_job(hosts, tmp_path, f"import signal; signal.signal(15, signal.SIG_IGN)\n{PROGRAM}")
     os.kill(int((tmp_path / "1/pid").read_text()), signal.SIGKILL)
     statuses, said = ended(*launchers)
     assert statuses[1] == 1 and "is gone" in said[1], said
+
+
+@pytest.mark.skipif(not Path(sys.executable).with_name("prterun").exists(), reason="for Open MPI")
+def test_a_lost_daemon_fails_the_job_and_leaves_no_rank(hosts, tmp_path):
+    launchers = sleeping_job(hosts, tmp_path)
+    for pid in pids([f"{NAMES}1"]):
+        with suppress(OSError):  # it has ended meanwhile
+            if Path(f"/proc/{pid}/comm").read_text() == "prted\n":
+                os.kill(pid, signal.SIGKILL)
+    statuses, said = ended(*launchers)
+    assert statuses == [1, 1], said
 
 
 @pytest.mark.parametrize(

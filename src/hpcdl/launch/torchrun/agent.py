@@ -6,8 +6,10 @@ agent.py rank ATTEMPT                                 becomes a rank, with the c
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
+import signal
 import socket
 import sys
 
@@ -15,6 +17,7 @@ RANK_COMMAND = "_HPCDL_RANK_COMMAND"
 """A launcher's directory, interpreter and words, which MPI's daemon passes on to the ranks of its node."""
 LOST = 255
 """ssh's status for a host that it cannot reach."""
+PR_SET_PDEATHSIG = 1
 
 
 def ssh(path: str, words: list[str]) -> int:
@@ -33,6 +36,9 @@ def rank(attempt: str) -> None:
     directory, python, words = json.loads(os.environ.pop(RANK_COMMAND))
     os.chdir(directory)
     os.environ["PWD"] = directory
+    # When Open MPI loses a node, its mpiexec exits without ending its own ranks.
+    if sys.platform == "linux" and "OMPI_COMM_WORLD_RANK" in os.environ:
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
     os.execvp(python[0], [*python, f"--attempt={attempt}", *words])
 
 

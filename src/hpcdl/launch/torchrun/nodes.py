@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any
 
 from hpcdl.comm.launch import LAUNCHERS, SRUN, classify
@@ -32,6 +32,8 @@ RANK_VARIABLES = re.compile(r"(PMI|PMIX|OMPI|PRTE|ORTE|MPI_LOCAL|HYDRA_PROXY|HYD
 """Matches the variables that make this process a rank of an outer srun or mpiexec."""
 REPEATED_S = 2.0
 """srun signals every launcher. Within this time, the same signal from another node counts as a duplicate."""
+PATIENCE_S = 30.0
+"""After a launcher is lost, the ranks have this long to end on SIGTERM, as under torchrun."""
 AGENT = (sys.executable, "-I", "-S", agent.__file__)
 
 
@@ -64,6 +66,7 @@ class FirstLauncher:
         self._ranks, self._members = ranks, {member.address: member for member in members}
         self._address = members[0].link.connection.getsockname()[0] if members else "localhost"
         self._agents: dict[str, Link] = {}
+        self._daemon_statuses: dict[str, SimpleQueue[int]] = {}
         self._vendor = ""
         self.lost: list[str] = []
         """The hosts whose launchers have gone."""
@@ -101,6 +104,7 @@ class FirstLauncher:
             for prefix, plm, runtime in ("PRTE", "ssh", "prte"), ("OMPI", "rsh", "orte"):
                 settings = {"plm": plm, f"plm_{plm}_agent": ssh, f"plm_{plm}_no_tree_spawn": "1", "ras": "^slurm"}
                 settings[f"{runtime}_leave_session_attached"] = "1"
+                settings["odls_base_num_threads"] = "0"  # a rank ends with the thread that has started it: agent.py
                 os.environ.update({f"{prefix}_MCA_{name}": value for name, value in settings.items()})
             words += ["--host", hosts, "--map-by", "slot:OVERSUBSCRIBE", "--wdir", "/"]
         elif vendor in (supervisor.HYDRA, supervisor.INTEL):
@@ -123,6 +127,7 @@ class FirstLauncher:
                 if member is None or member.node.host in self.lost:
                     link.connection.close()
                 else:
+                    self._daemon_statuses[member.address] = SimpleQueue()
                     self._agents[member.address] = link
                     member.link.send(run=request["run"])
 
@@ -130,6 +135,7 @@ class FirstLauncher:
         """Relay another launcher's daemon exits and signals. If its connection is lost, end the job."""
         while message := member.link.receive():
             if "exit" in message:
+                self._daemon_statuses[member.address].put(message["exit"])
                 self._agents[member.address].send(**message)
             elif time.monotonic() - supervisor.signalled.get(message["signal"], -REPEATED_S) > REPEATED_S:
                 supervisor.signalled[message["signal"]] = time.monotonic()
@@ -137,10 +143,23 @@ class FirstLauncher:
         if member.link.connection.fileno() >= 0:
             self.lost.append(member.node.host)
             print(f"hpcdl run: the launcher on {member.node.host} is gone, which ends the job", file=sys.stderr)
-            # Hydra waits for its ssh. If Open MPI's fails, mpiexec exits at once and leaves its own ranks running.
-            if self._vendor != supervisor.OPEN_MPI and (link := self._agents.get(member.address)):
+            if link := self._agents.get(member.address):
+                self._daemon_statuses[member.address].put(agent.LOST)
                 link.send(exit=agent.LOST)
             os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(PATIENCE_S)  # Open MPI misses a signal while it starts ranks, and Hydra waits for their handlers
+            supervisor.kill_mpiexec()
+
+    def job_status(self, of_mpiexec: int) -> int:
+        """Return the job's status. Open MPI's mpiexec also returns 0 when it has lost a node's daemon."""
+        if self.lost:
+            return 1
+        if of_mpiexec or self._vendor != supervisor.OPEN_MPI:
+            return of_mpiexec
+        try:
+            return int(any(each.get(timeout=PATIENCE_S) for each in self._daemon_statuses.values()))
+        except Empty:
+            return 1
 
     def end(self, **message: Any) -> None:
         """Tell the other launchers the job's `status`, or why it was `refused`."""

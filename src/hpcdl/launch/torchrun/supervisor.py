@@ -18,13 +18,26 @@ from typing import Any
 from hpcdl.comm.launch import HYDRA, INTEL, OPEN_MPI
 from hpcdl.launch.options import UsageError
 
-__all__ = ["HYDRA", "INTEL", "OPEN_MPI", "handle_signals", "mpiexec", "signalled", "start", "stop", "supervise"]
+__all__ = [
+    "HYDRA",
+    "INTEL",
+    "OPEN_MPI",
+    "handle_signals",
+    "kill_mpiexec",
+    "mpiexec",
+    "signalled",
+    "start",
+    "stop",
+    "supervise",
+]
 
 TERMINATING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 PR_SET_PDEATHSIG = 1
 
 signalled: dict[int, float] = {}
 """When each signal was last passed on."""
+_supervised: list[subprocess.Popen[bytes]] = []
+"""The mpiexec of each attempt."""
 
 
 def mpiexec() -> tuple[list[str], str]:
@@ -70,6 +83,7 @@ def supervise(command: list[str]) -> tuple[int, bool]:
     """Run mpiexec and forward signals to it. Return its status as a shell would, and whether it was told to end."""
     received: list[int] = []
     process = start(command)
+    _supervised.append(process)
 
     def forward(signum: int, _: object) -> None:
         signalled[signum] = time.monotonic()
@@ -83,6 +97,12 @@ def supervise(command: list[str]) -> tuple[int, bool]:
     if received and status in (0, received[0]):  # for ranks that the signal has killed, Hydra reports 0 or its number
         status = -received[0]
     return (128 - status if status < 0 else status), bool(received)
+
+
+def kill_mpiexec() -> None:
+    """Kill the mpiexec that `supervise` is waiting for, if any."""
+    for process in _supervised:
+        process.kill()
 
 
 def _end_with_parent() -> None:
