@@ -25,9 +25,13 @@ EXITS = {"item", "tolist", "numpy", "__array__", "__float__", "__int__", "__bool
 CONSTRUCTORS = {"new_full", "new_zeros", "new_ones", "new_empty", "new_tensor"}
 """Methods that do not read their tensor."""
 CHECKS = {"isfinite", "isinf", "isnan"}
-"""Functions of whose result `all` and `any` serve assertions, and are not followed."""
-COMBINED_CHECKS = {"__or__", "__and__", "__invert__", "logical_or", "logical_and", "logical_not", "sum"}
-"""Functions that make another check of checks. A comparison of one with 0 is an assertion too."""
+"""Functions that serve assertions: a layer may read a bool from their result."""
+COMPARISONS = {"__eq__", "eq", "ne", "gt", "ge", "lt", "le"}
+COMBINED_CHECKS = {
+    *COMPARISONS,
+    *("all", "any", "sum", "__or__", "__and__", "__invert__", "logical_or", "logical_and", "logical_not"),
+}
+"""Functions that make another check of checks."""
 RESHAPES = {"view", "view_as", "reshape", "reshape_as", "flatten", "unflatten"}
 """Functions that keep the order of the elements."""
 PERMUTATIONS = {"permute", "transpose", "t", "T", "mT", "movedim", "moveaxis", "swapaxes", "swapdims"}
@@ -35,6 +39,7 @@ ANY_LAYOUT = {"contiguous", "clone", "to", "type_as", "float", "double", "half",
 """Functions that keep the shape, and are right wherever the samples' dimension is."""
 ROW_WISE = {
     *DIM_POSITIONS,
+    *COMPARISONS,
     *("add", "sub", "mul", "div", "neg", "abs", "pow", "sqrt", "rsqrt", "exp", "log", "clamp", "where", "dropout"),
     *("relu", "relu6", "leaky_relu", "prelu", "elu", "selu", "celu", "gelu", "silu", "mish", "softplus"),
     *("sigmoid", "tanh", "hardsigmoid", "hardswish", "hardtanh"),
@@ -73,11 +78,15 @@ class LocalStatistics:
         name = getattr(func, "__name__", "")
         if name == "__get__":  # an attribute, such as `T`
             name = getattr(func.__self__, "__name__", name)  # type: ignore[attr-defined]
+        if name.removesuffix("_") in ROW_WISE:
+            name = name.removesuffix("_")
+        if name == "type_as":  # which reads no values of the other tensor
+            args, kwargs = args[:1], {}
         operands = [tensor for tensor in tensors_in((args, kwargs)) if tensor in self._origins]
         origins = [self._origins[operand] for operand in operands]
         origins += [origin for number, origin in self._numbers if any(number is argument for argument in args)]
         is_of_checks = all(each in self._checks for each in operands)
-        is_assertion = is_of_checks and _is_verdict(name, args) and not result.dim()
+        is_assertion = is_of_checks and name in EXITS and isinstance(result, bool)
         if not origins or name in CONSTRUCTORS or is_assertion:
             return
         if name in CHECKS or (name in COMBINED_CHECKS and is_of_checks):
@@ -134,18 +143,11 @@ class LocalStatistics:
             return Origin(name if is_per_channel else None, name)
         keeps_rows = has_batch_size
         if other_rows := {len(each) for each in operands if each.dim()} - self._batch_sizes:
-            keeps_rows = name.removesuffix("_") in ROW_WISE and other_rows == {*result.shape[:1]}
+            keeps_rows = name in ROW_WISE and other_rows == {*result.shape[:1]}
         if not keeps_rows or name in OPAQUE:
             return Origin(doubt=name)
         is_moved = any(self._origins[operand].sample_dim or _is_transposed(result, operand) for operand in operands)
         return Origin(doubt=name if is_moved else None)
-
-
-def _is_verdict(name: str, args: Sequence[Any]) -> bool:
-    """Return whether the call is `all`, `any`, or a comparison with 0."""
-    if name in ("__eq__", "eq", "ne", "gt"):
-        return len(args) == 2 and isinstance(args[1], int) and args[1] == 0
-    return name in ("all", "any")
 
 
 def _is_transposed(result: Tensor, operand: Tensor) -> bool:

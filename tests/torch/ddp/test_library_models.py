@@ -169,13 +169,28 @@ class OverPixels(nn.BatchNorm2d):
         assert x.isnan().sum() == 0 and not (x.isnan() | x.isinf()).any()
         rows = x.reshape(-1, 4, 1, 1).double()
         y = functional.dropout(functional.hardswish(super().forward(rows)), 0.0)
-        y += rows
+        y += torch.where(rows > 0, rows, rows.exp()) * self.weight.type_as(x).mean()
         return y.type_as(x).view_as(x)
 
 
 class ByFiniteMask(nn.BatchNorm2d):
     def forward(self, x):
         return super().forward(x) * x.isfinite().all(0, keepdim=True)
+
+
+class ByNanGate(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(torch.where(x.isnan().any(), x.clamp(-1, 1), x))
+
+
+class BySignOfSum(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x if x.sum() > 0 else -x)
+
+
+class ByRunningSum(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x.clone().cumsum_(0))
 
 
 class ByFiniteCount(nn.BatchNorm2d):
@@ -268,7 +283,20 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
 
 
 @pytest.mark.parametrize(
-    "kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, InHalves, InPairs, ByLayerNorm, ByLargest, ByFiniteMask]
+    "kind",
+    [
+        ByNumbers,
+        ByLoop,
+        ByInstanceNorm,
+        ByEinsum,
+        InHalves,
+        InPairs,
+        ByLayerNorm,
+        ByLargest,
+        ByFiniteMask,
+        ByNanGate,
+        BySignOfSum,
+    ],
 )
 def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
     model = convert_sync_batchnorm(network(kind), comm)
@@ -276,8 +304,8 @@ def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
         model(batch(0, comm)[1])  # as many samples as channels
 
 
-@pytest.mark.parametrize(("kind", "name"), [(ByFiniteShare, "mean"), (ByFiniteCount, "sum")])
-def test_a_statistic_of_a_check_for_finite_values_is_refused_as_any_other(comm, kind, name):
+@pytest.mark.parametrize(("kind", "name"), [(ByFiniteShare, "mean"), (ByFiniteCount, "sum"), (ByRunningSum, "cumsum")])
+def test_a_statistic_of_a_check_or_in_place_is_refused_as_any_other(comm, kind, name):
     with pytest.raises(ValueError, match=rf"uses the {name}\(\) of this rank's batch"):
         convert_sync_batchnorm(network(kind), comm)(batch(0, comm)[1])
 
