@@ -21,7 +21,7 @@ launches() {
     bound_step 0 tests/ci/suite.sh finetune
     step tests/ci/suite.sh cluster
     step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages_between_hosts}.py \
-        tests/cluster/test_launchers.py -k 'not test_launchers.py or lost_daemon'  # under Open MPI
+        tests/cluster/test_launchers.py -k 'not test_launchers.py or lost_daemon or torchtitans'  # under Open MPI
     remaining_steps
 }
 
