@@ -13,11 +13,13 @@ exhaustive = pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("ranks", "seeds", "variables"),
     [
-        (3, "0:2", {"HPCDL_NODES": "2+1"}),
+        (3, "0:1", {"HPCDL_NODES": "2+1"}),
+        pytest.param(3, "1:2", {"HPCDL_NODES": "2+1"}, marks=exhaustive),
         pytest.param(2, "2:6", {}, marks=exhaustive),
         pytest.param(4, "6:9", {"HPCDL_NODES": "0,1,0,1"}, marks=exhaustive),
         pytest.param(3, "9:12", {"HPCDL_NODES": "1+2", "HPCDL_KERNEL": "0"}, marks=exhaustive),
-        pytest.param(3, "12:15", {"HPCDL_SHARED": "0"}, marks=thorough),
+        pytest.param(3, "12:13", {"HPCDL_SHARED": "0"}, marks=thorough),
+        pytest.param(3, "13:15", {"HPCDL_SHARED": "0"}, marks=exhaustive),
     ],
     ids=str,
 )

@@ -62,7 +62,7 @@ def test_random_programs_with_tensors_give_what_mpi4py_gives(fresh):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 20), marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.exhaustive)], ids=str)
 def test_random_programs_give_the_same_inside_torch_compile(fresh, seeds, monkeypatch):
     torch = pytest.importorskip("torch", reason="torch is not installed")
 

@@ -15,7 +15,7 @@ pytestmark = [
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.skipif(IS_OURS, reason="the run under MPICH covers both MPIs"),
     pytest.mark.skipif(not PYTHON.exists(), reason="there is no Open MPI (make venv MPI=openmpi)"),
-    pytest.mark.thorough,
+    pytest.mark.exhaustive,
 ]
 
 PROGRAM = """
@@ -60,7 +60,6 @@ CASES = {  # the tracker, the launcher, the ranks on each node, the program, the
 }
 
 
-@pytest.mark.exhaustive(but="mpich-file")
 @pytest.mark.parametrize("case", CASES)
 def test_a_request_reaches_the_workers_and_their_status_the_job(tmp_path, tmp_path_factory, case):
     tracker, launcher, per_node, way, request, savers = CASES[case]

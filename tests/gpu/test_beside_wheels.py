@@ -17,7 +17,7 @@ print((cupy.ones(2) + 1).get(), nccl.load().get_version() > 0)
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.real_start
 def test_cupy_compiles_and_nccl_loads_beside_nvidias_wheels(fakecuda, tmp_path, monkeypatch):
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--ignore-installed"]

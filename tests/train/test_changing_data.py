@@ -162,6 +162,7 @@ def plain_loop(name):
 
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.thorough(but="sampler-np2")
+@pytest.mark.exhaustive(only="persistent")
 def test_changes_give_a_plain_loop_and_a_resume_the_same_bits(comm, folder, name):
     unbroken = changed(comm, name, checkpoint=str(folder), checkpoint_every=1, keep_checkpoints=20).model.state_dict()
     torch.testing.assert_close(unbroken, plain_loop(name).state_dict(), rtol=0, atol=1e-12)
