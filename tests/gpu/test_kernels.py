@@ -236,6 +236,8 @@ def calls_before_the_first_launch(run, x, monkeypatch):
         patch.setattr(memory, "download", stopping(memory.download))
         patch.setattr(agreement._Requests, "Test", patient(agreement._Requests.Test))
         patch.setattr(start_and_wait.Queued, "Wait", patient(start_and_wait.Queued.Test))
+        # A call that the progress thread has taken over is polled in a loop, which would count the peers' delay.
+        patch.setattr("hpcdl.runtime.device.nccl_order.Ticket.is_neglected", lambda *_: False)
         sys.setprofile(profile)
         try:
             run()

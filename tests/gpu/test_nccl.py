@@ -95,6 +95,8 @@ def calls_of(run, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(agreement._Requests, "Test", patient)
         patch.setattr(start_and_wait.Message, "Wait", wait)
+        # A call that the progress thread has taken over is polled in a loop, which would count the peers' delay.
+        patch.setattr("hpcdl.runtime.device.nccl_order.Ticket.is_neglected", lambda *_: False)
         sys.setprofile(profile)
         try:
             run()
