@@ -63,6 +63,8 @@ from torch.testing._internal.distributed.distributed_test import (  # noqa: E402
 
 PASS, SKIP, FAIL = "pass", "skip", "fail"
 SKIPS = {skip.exit_code: skip.message for skip in TEST_SKIPS.values()}
+GLOO_GROUPS: list[dist.ProcessGroup] = []
+"""Kept until the end: gloo aborts if its own thread drops the last reference to a group, with a hook's callback."""
 
 
 class Suite(TestDistBackend, DistributedTest._DistTestBase):
@@ -106,6 +108,8 @@ def run(name: str, number: int) -> tuple[str, str]:
         rank=world.rank,
         timeout=timedelta(seconds=CUSTOM_PG_TIMEOUT.get(name, 30)),
     )
+    if backend == "gloo":
+        GLOO_GROUPS.append(dist.group.WORLD)
     world.Barrier()
     set_rng_seed()  # the same on all ranks, as their own start has it
     every = world.allgather(outcome(test, name))
