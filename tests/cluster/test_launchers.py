@@ -118,15 +118,14 @@ def test_a_lost_launcher_also_ends_ranks_that_ignore_sigterm(hosts, tmp_path):
     assert statuses[1] == 1 and "is gone" in said[1], said
 
 
-@pytest.mark.skipif(not Path(sys.executable).with_name("prterun").exists(), reason="for Open MPI")
 def test_a_lost_daemon_fails_the_job_and_leaves_no_rank(hosts, tmp_path):
     launchers = sleeping_job(hosts, tmp_path)
     for pid in pids([f"{NAMES}1"]):
         with suppress(OSError):  # it has ended meanwhile
-            if Path(f"/proc/{pid}/comm").read_text() == "prted\n":
+            if Path(f"/proc/{pid}/comm").read_text() in ("prted\n", "hydra_pmi_proxy\n"):
                 os.kill(pid, signal.SIGKILL)
     statuses, said = ended(*launchers)
-    assert statuses == [1, 1], said
+    assert statuses[0] == statuses[1] != 0, said
 
 
 @pytest.mark.parametrize(

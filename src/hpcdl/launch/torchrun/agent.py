@@ -36,8 +36,8 @@ def rank(attempt: str) -> None:
     directory, python, words = json.loads(os.environ.pop(RANK_COMMAND))
     os.chdir(directory)
     os.environ["PWD"] = directory
-    # When Open MPI loses a node, its mpiexec exits without ending its own ranks.
-    if sys.platform == "linux" and "OMPI_COMM_WORLD_RANK" in os.environ:
+    # When a daemon is lost, Open MPI's mpiexec exits without ending its own ranks, and Hydra waits for the orphans.
+    if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
     os.execvp(python[0], [*python, f"--attempt={attempt}", *words])
 
