@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -25,13 +26,13 @@ EXITS = {"item", "tolist", "numpy", "__array__", "__float__", "__int__", "__bool
 CONSTRUCTORS = {"new_full", "new_zeros", "new_ones", "new_empty", "new_tensor"}
 """Methods that do not read their tensor."""
 CHECKS = {"isfinite", "isinf", "isnan"}
-"""Functions that serve assertions: a layer may read a bool from their result."""
-COMPARISONS = {"__eq__", "eq", "ne", "gt", "ge", "lt", "le"}
+"""Functions that serve assertions: a layer may read whether they have found anything."""
 COMBINED_CHECKS = {
-    *COMPARISONS,
-    *("all", "any", "sum", "__or__", "__and__", "__invert__", "logical_or", "logical_and", "logical_not"),
+    *("all", "any", "sum", "count_nonzero", "add", "stack", "detach", "cpu"),
+    *("__or__", "__and__", "__invert__", "logical_or", "logical_and", "logical_not"),
 }
 """Functions that make another check of checks."""
+COMPARISONS = {"__eq__", "eq", "ne", "gt", "ge", "lt", "le"}
 RESHAPES = {"view", "view_as", "reshape", "reshape_as", "flatten", "unflatten"}
 """Functions that keep the order of the elements."""
 PERMUTATIONS = {"permute", "transpose", "t", "T", "mT", "movedim", "moveaxis", "swapaxes", "swapdims"}
@@ -63,6 +64,7 @@ class LocalStatistics:
 
     def __init__(self, inputs: Sequence[Tensor], channels: int) -> None:
         self._batch_sizes = {len(tensor) for tensor in inputs if tensor.dim()}
+        self._extreme_counts = {0, *(tensor.numel() for tensor in inputs)}
         self._channels = channels
         self._origins = WeakTensorKeyDictionary()
         for tensor in inputs:
@@ -86,10 +88,10 @@ class LocalStatistics:
         origins = [self._origins[operand] for operand in operands]
         origins += [origin for number, origin in self._numbers if any(number is argument for argument in args)]
         is_of_checks = all(each in self._checks for each in operands)
-        is_assertion = is_of_checks and name in EXITS and isinstance(result, bool)
+        is_assertion = is_of_checks and name in EXITS and all(map(_is_verdict, operands))
         if not origins or name in CONSTRUCTORS or is_assertion:
             return
-        if name in CHECKS or (name in COMBINED_CHECKS and is_of_checks):
+        if name in CHECKS or (is_of_checks and self._combines_checks(name, args)):
             self._checks[result] = True
         inherited = _joined(origins)
         if name in EXITS:
@@ -105,6 +107,12 @@ class LocalStatistics:
     def origin_of(self, tensors: Iterable[Tensor]) -> Origin:
         """Return the origin of all these tensors together."""
         return _joined([self._origins[tensor] for tensor in tensors if tensor in self._origins])
+
+    def _combines_checks(self, name: str, args: Sequence[Any]) -> bool:
+        """Return whether the call makes a check of checks. Only a count's comparison with none or all is one."""
+        if name in COMPARISONS:
+            return isinstance(args[-1], int) and args[-1] in self._extreme_counts
+        return name in COMBINED_CHECKS
 
     def _mixes_samples(self, operand: Tensor, args_from_dim: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         """Return whether a reduction combines samples: along the batch, or along all but the channels."""
@@ -148,6 +156,11 @@ class LocalStatistics:
             return Origin(doubt=name)
         is_moved = any(self._origins[operand].sample_dim or _is_transposed(result, operand) for operand in operands)
         return Origin(doubt=name if is_moved else None)
+
+
+def _is_verdict(check: Tensor) -> bool:
+    """Return whether a check is one truth value, or a count of nothing."""
+    return not check.dim() and (check.dtype == torch.bool or not check)
 
 
 def _is_transposed(result: Tensor, operand: Tensor) -> bool:

@@ -167,7 +167,10 @@ class Permuted(nn.BatchNorm2d):
 class OverPixels(nn.BatchNorm2d):
     def forward(self, x):
         assert x.isnan().sum() == 0 and not (x.isnan() | x.isinf()).any()
+        assert x.isnan().sum().item() == 0 and x.isfinite().sum() == x.numel()
+        assert not int(torch.stack([x.isnan().any(), x.isinf().any()]).any().detach())
         rows = x.reshape(-1, 4, 1, 1).double()
+        rows = rows * (rows < 9) * (rows <= 9) * (rows >= -9)
         y = functional.dropout(functional.hardswish(super().forward(rows)), 0.0)
         y += torch.where(rows > 0, rows, rows.exp()) * self.weight.type_as(x).mean()
         return y.type_as(x).view_as(x)
@@ -186,6 +189,21 @@ class ByNanGate(nn.BatchNorm2d):
 class BySignOfSum(nn.BatchNorm2d):
     def forward(self, x):
         return super().forward(x if x.sum() > 0 else -x)
+
+
+class ByCountsSize(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) * (2 if x.isfinite().sum() > 200 else 1)
+
+
+class ByCountsValue(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) / x.isfinite().sum().item()
+
+
+class ByCastMean(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) - x.float().mean(0).type_as(self.weight)
 
 
 class ByRunningSum(nn.BatchNorm2d):
@@ -296,6 +314,8 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
         ByFiniteMask,
         ByNanGate,
         BySignOfSum,
+        ByCountsSize,
+        ByCountsValue,
     ],
 )
 def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
@@ -304,7 +324,9 @@ def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
         model(batch(0, comm)[1])  # as many samples as channels
 
 
-@pytest.mark.parametrize(("kind", "name"), [(ByFiniteShare, "mean"), (ByFiniteCount, "sum"), (ByRunningSum, "cumsum")])
+@pytest.mark.parametrize(
+    ("kind", "name"), [(ByFiniteShare, "mean"), (ByFiniteCount, "sum"), (ByRunningSum, "cumsum"), (ByCastMean, "mean")]
+)
 def test_a_statistic_of_a_check_or_in_place_is_refused_as_any_other(comm, kind, name):
     with pytest.raises(ValueError, match=rf"uses the {name}\(\) of this rank's batch"):
         convert_sync_batchnorm(network(kind), comm)(batch(0, comm)[1])
