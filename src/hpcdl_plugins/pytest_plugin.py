@@ -263,9 +263,14 @@ def note_file(file: pytest.Module, report: pytest.CollectReport) -> pytest.Colle
         sources += with_signs(file.session, signs.imported_tests(file))
     if sources:
         report = role(file.config).discovery.note_file(file, report, sources)
-    elif report.passed and not report.result and private.is_imported(file):
+    elif report.passed and not report.result and may_hide_tests(file):
         file.config.stash.setdefault(HIDDEN, set()).add(file.path)
     return report
+
+
+def may_hide_tests(file: pytest.Module) -> bool:
+    """Return whether a file without tests has any names, by which it could define some on other ranks."""
+    return private.is_imported(file) and any(name.isidentifier() and name[:2] != "__" for name in vars(file.obj))
 
 
 def with_signs(session: Any, paths: Iterable[Path]) -> list[pytest.Module]:

@@ -263,7 +263,7 @@ def test_the_ranks_pass_over_the_files_of_others_that_they_cannot_import_and_tho
         "test_ignored": "os._exit(1)",
     }
     write(tmp_path, **{name: HEAD + text for name, text in files.items()})
-    write(tmp_path / "serial", conftest=f"{HEAD}assert size == 1")
+    write(tmp_path / "serial", conftest=f"{HEAD}assert size == 1", test_later="# no tests yet")
     done = run_here(tmp_path, "--collect-only", "-qx", "-k", "not np7", "--ignore=test_ignored.py")
     assert done.status == 0 and "4/5 tests collected" in done.output and "warning" not in done.output, done.output
 
