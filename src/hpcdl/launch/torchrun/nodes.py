@@ -109,10 +109,14 @@ class FirstLauncher:
             words += ["--host", hosts, "--map-by", "slot:OVERSUBSCRIBE", "--wdir", "/"]
         elif vendor in (supervisor.HYDRA, supervisor.INTEL):
             launcher = "-bootstrap" if vendor == supervisor.INTEL else "-launcher"
-            words += [launcher, "ssh", f"{launcher}-exec", ssh, "-localhost", self._address, "-hosts", hosts]
+            words += [launcher, "ssh", f"{launcher}-exec", ssh, "-localhost", self._address]
             words += ["-genvnone", "-wdir", "/"]
             if vendor == supervisor.HYDRA:
-                words += ["-rmk", "user"]
+                words += ["-hosts", hosts, "-rmk", "user"]
+            else:  # Intel MPI ignores the counts after -hosts
+                machines = Path(ssh).with_name("machines")
+                machines.write_text(hosts.replace(",", "\n") + "\n")
+                words += ["-machinefile", str(machines)]
         else:
             raise UsageError(f"one launcher a node needs the mpiexec of MPICH, Intel MPI or Open MPI, got {words[0]}")
         return [*words, "-n", str(sum(counts.values()))]
