@@ -37,6 +37,7 @@ if sys.argv[2] == "sleep":
     time.sleep(1e6)
 sys.exit(int(sys.argv[2]) * (hpcdl.rank() == 2))
 """
+IGNORING_SIGTERM = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n{PROGRAM}"
 
 
 @pytest.fixture(scope="module")
@@ -112,14 +113,14 @@ def test_the_end_of_any_launcher_ends_the_job(hosts, tmp_path, host, number):
 
 @pytest.mark.exhaustive
 def test_a_lost_launcher_also_ends_ranks_that_ignore_sigterm(hosts, tmp_path):
-    launchers = sleeping_job(hosts, tmp_path, f"import signal; signal.signal(15, signal.SIG_IGN)\n{PROGRAM}")
+    launchers = sleeping_job(hosts, tmp_path, IGNORING_SIGTERM)
     os.kill(int((tmp_path / "1/pid").read_text()), signal.SIGKILL)
     statuses, said = ended(*launchers)
     assert statuses[1] == 1 and "is gone" in said[1], said
 
 
 def test_a_lost_daemon_fails_the_job_and_leaves_no_rank(hosts, tmp_path):
-    launchers = sleeping_job(hosts, tmp_path)
+    launchers = sleeping_job(hosts, tmp_path, IGNORING_SIGTERM)
     for pid in pids([f"{NAMES}1"]):
         with suppress(OSError):  # it has ended meanwhile
             if Path(f"/proc/{pid}/comm").read_text() in ("prted\n", "hydra_pmi_proxy\n"):
