@@ -109,6 +109,7 @@ class Slurm:
     def __init__(self, nodes: int, folder: Path, *, cpus: int = 4, more: str = "", tracker: str = TASKS) -> None:
         self.cpus, self.more, self.tracker = cpus, more, tracker
         self.hosts, self.folder, self.conf = Hosts(nodes), folder, folder / "slurm.conf"
+        self._environ = dict(os.environ)  # threads run commands while the fixtures of each test change os.environ
 
     def __enter__(self) -> Slurm:
         with ExitStack() as stack:
@@ -194,7 +195,7 @@ class Slurm:
     def on(self, host: int, *argv: str, cwd: Path | None = None, env: Mapping[str, str] | None = None) -> str:
         """What a command prints on that host; RuntimeError with what it complains of if it fails."""
         path = f"{os.environ['PATH']}:{SBIN}"
-        variables = {**(os.environ if env is None else env), "PATH": path, "SLURM_CONF": str(self.conf)}
+        variables = {**(self._environ if env is None else env), "PATH": path, "SLURM_CONF": str(self.conf)}
         # Not Hosts.command, which starts Python: polling a job by that would take half a core.
         command = hosts.shell_on(f"{NAMES}{host}", shlex.join(argv))
         with tempfile.TemporaryFile("w+") as said:  # not a pipe: a daemon that stays would keep its reader waiting
