@@ -77,7 +77,7 @@ def test_the_peer_of_an_interrupted_rank_raises(comm, monkeypatch, route, place)
             with pytest.raises(hpcdl.RankEndedError, match=r"rank 0 .* was interrupted"):
                 _ = step(), step()  # the first completes if rank 0 had sent all its buckets
         until(comm.Ibarrier().Test)
-        with pytest.raises(hpcdl.HpcdlError, match="interrupted"):
+        with pytest.raises(hpcdl.RankEndedError if comm.rank else hpcdl.HpcdlError, match="interrupted"):
             step()
         assert hpcdl.allreduce(torch.ones(1), nodes) == 2  # the program's own communicator is not affected
 
