@@ -47,7 +47,7 @@ from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.exits import Exits, end_listeners
 from hpcdl.diagnostics.job_abort import ends_job
 from hpcdl.diagnostics.record import ENDED, NUMBER, RUN, About, begin, copied, now
-from hpcdl.errors import HpcdlError, RankEndedError
+from hpcdl.errors import HpcdlError
 from hpcdl.kernel import Port, Queue
 from hpcdl.kernel.instructions import PLAIN_TAG, SILENT_TAG, SLOTS
 from hpcdl.kernel.lines import Listing
@@ -483,9 +483,7 @@ def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
 
 def raise_interrupted(cause: str, failure: HpcdlError | None = None) -> NoReturn:
     """Raise the set-up's `failure`, or else the error about an interrupted call."""
-    # The progress thread may have got the RankEndedError that the program is to get.
-    kind = RankEndedError if cause.startswith(f"{RankEndedError.__name__}(") else HpcdlError
-    raise failure or kind(
+    raise failure or HpcdlError(
         "a collective on this communicator was interrupted half-way, so the messages of one call could be mistaken "
         f"for another's: continue with a new communicator, as from comm.Dup(). The cause was {cause or 'unknown'}"
     )

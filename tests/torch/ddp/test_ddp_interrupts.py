@@ -1,5 +1,6 @@
 """A rank that catches an interrupt of its reduction, and carries on, leaves no other rank waiting."""
 
+import re
 import threading
 
 import pytest
@@ -74,10 +75,12 @@ def test_the_peer_of_an_interrupted_rank_raises(comm, monkeypatch, route, place)
         if place == "waiting":
             until(comm.Ibarrier().Test)
         if comm.rank == 1:
-            with pytest.raises(hpcdl.RankEndedError, match=r"rank 0 .* was interrupted"):
+            with pytest.raises(hpcdl.HpcdlError) as raised:
                 _ = step(), step()  # the first completes if rank 0 had sent all its buckets
+            # If the progress thread has got the error, the next call quotes it.
+            assert re.search(r"RankEndedError\(.rank 0 .* was interrupted", repr(raised.value))
         until(comm.Ibarrier().Test)
-        with pytest.raises(hpcdl.RankEndedError if comm.rank else hpcdl.HpcdlError, match="interrupted"):
+        with pytest.raises(hpcdl.HpcdlError, match="interrupted"):
             step()
         assert hpcdl.allreduce(torch.ones(1), nodes) == 2  # the program's own communicator is not affected
 
