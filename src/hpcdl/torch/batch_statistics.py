@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -26,12 +25,10 @@ EXITS = {"item", "tolist", "numpy", "__array__", "__float__", "__int__", "__bool
 CONSTRUCTORS = {"new_full", "new_zeros", "new_ones", "new_empty", "new_tensor"}
 """Methods that do not read their tensor."""
 CHECKS = {"isfinite", "isinf", "isnan"}
-"""Functions that serve assertions: a layer may read whether they have found anything."""
-COMBINED_CHECKS = {
-    *("all", "any", "sum", "count_nonzero", "add", "stack", "detach", "cpu"),
-    *("__or__", "__and__", "__invert__", "logical_or", "logical_and", "logical_not"),
-}
-"""Functions that make another check of checks."""
+"""Functions that serve assertions. A layer may read a number that derives from them alone, but for a count of the
+finite values, which differs between ranks although all values are finite."""
+NEGATIONS = {"__invert__", "logical_not"}
+COUNTS = {"sum", "count_nonzero"}
 COMPARISONS = {"__eq__", "eq", "ne", "gt", "ge", "lt", "le"}
 RESHAPES = {"view", "view_as", "reshape", "reshape_as", "flatten", "unflatten"}
 """Functions that keep the order of the elements."""
@@ -64,12 +61,14 @@ class LocalStatistics:
 
     def __init__(self, inputs: Sequence[Tensor], channels: int) -> None:
         self._batch_sizes = {len(tensor) for tensor in inputs if tensor.dim()}
-        self._extreme_counts = {0, *(tensor.numel() for tensor in inputs)}
         self._channels = channels
         self._origins = WeakTensorKeyDictionary()
         for tensor in inputs:
             self._origins[tensor] = Origin()
         self._checks = WeakTensorKeyDictionary()
+        """Whether each check marks the finite values, rather than the others."""
+        self._counts = WeakTensorKeyDictionary()
+        """For each count of finite values, how many values were checked."""
         self._numbers: list[tuple[float, Origin]] = []
         """The Python numbers that were read from statistics."""
         self.left_torch_by: str | None = None
@@ -87,12 +86,9 @@ class LocalStatistics:
         operands = [tensor for tensor in tensors_in((args, kwargs)) if tensor in self._origins]
         origins = [self._origins[operand] for operand in operands]
         origins += [origin for number, origin in self._numbers if any(number is argument for argument in args)]
-        is_of_checks = all(each in self._checks for each in operands)
-        is_assertion = is_of_checks and name in EXITS and all(map(_is_verdict, operands))
+        is_assertion = name in EXITS and all(each in self._checks and each.numel() == 1 for each in operands)
         if not origins or name in CONSTRUCTORS or is_assertion:
             return
-        if name in CHECKS or (is_of_checks and self._combines_checks(name, args)):
-            self._checks[result] = True
         inherited = _joined(origins)
         if name in EXITS:
             self.left_torch_by = name
@@ -101,6 +97,7 @@ class LocalStatistics:
         if operands and name in DIM_POSITIONS and self._mixes_samples(operands[0], args[DIM_POSITIONS[name] :], kwargs):
             inherited = inherited._replace(statistic=name)
         for tensor in tensors_in(args[0] if name == "__setitem__" else result):
+            self._record_check(name, args, operands, tensor)
             own = self._origin_by_layout(name, tensor, args) or self._origin_by_shape(name, tensor, operands)
             self._origins[tensor] = _joined([inherited, own])._replace(sample_dim=own.sample_dim)
 
@@ -108,11 +105,19 @@ class LocalStatistics:
         """Return the origin of all these tensors together."""
         return _joined([self._origins[tensor] for tensor in tensors if tensor in self._origins])
 
-    def _combines_checks(self, name: str, args: Sequence[Any]) -> bool:
-        """Return whether the call makes a check of checks. Only a count's comparison with none or all is one."""
-        if name in COMPARISONS:
-            return isinstance(args[-1], int) and args[-1] in self._extreme_counts
-        return name in COMBINED_CHECKS
+    def _record_check(self, name: str, args: Sequence[Any], operands: Sequence[Tensor], result: Tensor) -> None:
+        """Note if the result is a check, or a count of finite values."""
+        if name in CHECKS or (name == "ne" and len(args) == 2 and args[0] is args[1]):
+            self._checks[result] = name == "isfinite"
+        elif operands and all(each in self._checks for each in operands):
+            marks_finite = any(self._checks[each] for each in operands) != (name in NEGATIONS)
+            if marks_finite and name in COUNTS:
+                self._counts[result] = operands[0].numel()
+            else:
+                self._checks[result] = marks_finite
+        elif name in COMPARISONS and args[0] in self._counts:
+            if isinstance(args[-1], int) and args[-1] in (0, self._counts[args[0]]):
+                self._checks[result] = False
 
     def _mixes_samples(self, operand: Tensor, args_from_dim: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         """Return whether a reduction combines samples: along the batch, or along all but the channels."""
@@ -156,11 +161,6 @@ class LocalStatistics:
             return Origin(doubt=name)
         is_moved = any(self._origins[operand].sample_dim or _is_transposed(result, operand) for operand in operands)
         return Origin(doubt=name if is_moved else None)
-
-
-def _is_verdict(check: Tensor) -> bool:
-    """Return whether a check is one truth value, or a count of nothing."""
-    return not check.dim() and (check.dtype == torch.bool or not check)
 
 
 def _is_transposed(result: Tensor, operand: Tensor) -> bool:

@@ -169,6 +169,8 @@ class OverPixels(nn.BatchNorm2d):
         assert x.isnan().sum() == 0 and not (x.isnan() | x.isinf()).any()
         assert x.isnan().sum().item() == 0 and x.isfinite().sum() == x.numel()
         assert not int(torch.stack([x.isnan().any(), x.isinf().any()]).any().detach())
+        assert x.isnan().float().sum() < 1 and not (x != x).any() and (~x.isfinite()).count_nonzero() == 0.0
+        assert x[:, :2].isfinite().sum() == x.numel() // 2 and not any(x.isinf().flatten(1).any(1))
         rows = x.reshape(-1, 4, 1, 1).double()
         rows = rows * (rows < 9) * (rows <= 9) * (rows >= -9)
         y = functional.dropout(functional.hardswish(super().forward(rows)), 0.0)
@@ -199,6 +201,16 @@ class ByCountsSize(nn.BatchNorm2d):
 class ByCountsValue(nn.BatchNorm2d):
     def forward(self, x):
         return super().forward(x) / x.isfinite().sum().item()
+
+
+class ByListOfChecks(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) / sum(x.isfinite().flatten().tolist())
+
+
+class Repairing(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x.nan_to_num() if x.isnan().sum().item() else x)
 
 
 class ByCastMean(nn.BatchNorm2d):
@@ -287,6 +299,14 @@ def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
             torch.testing.assert_close(kept.eval()(x), plain.eval()(x))
 
 
+def test_a_subclass_may_repair_the_nans_of_one_rank(comm):
+    plain = network(Repairing)[1]
+    model = convert_sync_batchnorm(copy.deepcopy(plain), comm)
+    whole, mine = batch(0, comm)
+    whole[0, 0, 0, 0] = torch.nan
+    torch.testing.assert_close(model(mine), plain(whole).chunk(2)[comm.rank])
+
+
 @pytest.mark.exhaustive
 def test_a_converted_subclass_may_be_compiled(comm):
     plain = network(Pasted, Activated)
@@ -316,6 +336,7 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
         BySignOfSum,
         ByCountsSize,
         ByCountsValue,
+        ByListOfChecks,
     ],
 )
 def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
