@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import faulthandler
 import inspect
 import os
@@ -269,8 +270,8 @@ def note_file(file: pytest.Module, report: pytest.CollectReport) -> pytest.Colle
 
 
 def may_hide_tests(file: pytest.Module) -> bool:
-    """Return whether a file without tests has any names, by which it could define some on other ranks."""
-    return private.is_imported(file) and any(name.isidentifier() and name[:2] != "__" for name in vars(file.obj))
+    """Return whether a file without tests has any code, which could define some on other ranks."""
+    return private.is_imported(file) and bool(ast.parse(file.path.read_bytes()).body)
 
 
 def with_signs(session: Any, paths: Iterable[Path]) -> list[pytest.Module]:

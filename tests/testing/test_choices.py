@@ -344,6 +344,11 @@ def test_all_ranks_import_the_other_files_if_one_of_them_needs_those(tmp_path):
 ONLY_ON_RANKS = f"{HEAD}if size > 1:\n    import absent"
 BROKEN = {
     "conftest": {"sub/conftest": ONLY_ON_RANKS, "sub/test_a": f"{ORDINARY}if False:\n    def test_it(comm): pass"},
+    "file without names": {
+        "test_a": "from gate import *",
+        "gate": f"{ONLY_ON_RANKS}\n__all__ = []",
+        "test_b": "def test_it(comm): pass",
+    },
     "file without tests": {"test_a": ONLY_ON_RANKS, "test_b": "def test_it(comm): pass"},
 }
 
