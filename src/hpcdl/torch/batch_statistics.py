@@ -115,9 +115,12 @@ class LocalStatistics:
                 self._counts[result] = operands[0].numel()
             else:
                 self._checks[result] = marks_finite
-        elif name in COMPARISONS and args[0] in self._counts:
-            if isinstance(args[-1], int) and args[-1] in (0, self._counts[args[0]]):
-                self._checks[result] = False
+        elif name in COMPARISONS and len(args) == 2 and self._is_none_or_all(*args):
+            self._checks[result] = False
+
+    def _is_none_or_all(self, count: Any, bound: Any) -> bool:
+        """Return whether these are a count of finite values, and 0 or the number of values that were checked."""
+        return count in self._counts and isinstance(bound, int) and bound in (0, self._counts[count])
 
     def _mixes_samples(self, operand: Tensor, args_from_dim: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         """Return whether a reduction combines samples: along the batch, or along all but the channels."""
