@@ -60,20 +60,32 @@ def test_mpi_gets_device_pointers_only_where_it_surely_reads_them(mpi, library, 
     assert found == [cuda, rocm]
 
 
+UCX = "/lib/libucp.so.0"
+UCX_WITH_CUDA = [UCX, "/lib/ucx/libuct_cuda.so.0"]
+
+
 @pytest.mark.parametrize(
-    ("files", "pml", "is_aware"),
+    ("files", "layer", "is_aware"),
     [
-        (["/lib/libucp.so.0"], None, False),
-        (["/lib/libucp.so.0", "/lib/ucx/libuct_rocm.so.0"], "ucx", False),
-        (["/lib/libucp.so.0"], "^cm", False),
-        (["/lib/libucp.so.0", "/lib/ucx/libuct_cuda.so.0"], None, True),
-        (["/lib/libucp.so.0"], "ob1", True),
-        (["/lib/libucp.so.0"], "^ucx", True),
-        (["/lib/libfabric.so.1"], None, True),
+        ([UCX], "ucx", False),
+        ([UCX, "/lib/ucx/libuct_rocm.so.0"], "ucx", False),
+        (UCX_WITH_CUDA, "ucx", True),
+        ([UCX], "ob1", True),
+        (["/lib/libfabric.so.1"], "cm", True),
     ],
 )
-def test_open_mpi_is_not_believed_if_its_ucx_lacks_cuda(files, pml, is_aware):
-    assert detect(*OPEN_5, [open_mpi(cuda=1)], {"OMPI_MCA_pml": pml} if pml else {}, files).aware == is_aware
+def test_open_mpi_is_not_believed_if_its_ucx_lacks_cuda(files, layer, is_aware):
+    assert detect(*OPEN_5, [open_mpi(cuda=1)], {}, files, layer=layer).aware == is_aware
+
+
+@pytest.mark.parametrize(("mpi", "library"), [(OPEN_5, open_mpi(cuda=1)), (MPICH, mpich(0))])
+def test_ucx_tls_must_keep_the_transport_for_gpu_memory(mpi, library):
+    def is_aware(transports, layer="ucx"):
+        return detect(*mpi, [library], {"UCX_TLS": transports}, UCX_WITH_CUDA, layer=layer).aware
+
+    assert not any(map(is_aware, ("rc,sm,self", "tcp", "^cuda", "^tcp,cuda_copy", "rc,cuda_ipc", "rocm,sm")))
+    assert all(map(is_aware, ("", "all", "rc,cuda", "sm,self,cuda_copy,cuda_ipc", "^tcp", "^cuda_ipc,gdr_copy")))
+    assert is_aware("tcp", layer="ob1")
 
 
 def test_the_reason_names_the_switch_that_is_off():

@@ -23,7 +23,7 @@ def device(tmp_path, monkeypatch):
     monkeypatch.setattr(settings, "RDMA", None)
     monkeypatch.setattr(fabric, "ADAPTERS", tmp_path)
     monkeypatch.setattr(rdma, "RDMA_DEVICES", (f"{tmp_path}/uverbs*",))
-    monkeypatch.setattr(rdma, "_message_layer", lambda: "ucx")
+    monkeypatch.setattr(rdma, "message_layer", lambda: "ucx")
     (file := tmp_path / "uverbs0").touch()
     return file
 
@@ -48,7 +48,7 @@ def device(tmp_path, monkeypatch):
     ],
 )
 def test_a_device_counts_if_it_is_open_and_mpi_is_not_held_to_tcp(device, monkeypatch, layer, setting, is_rdma):
-    monkeypatch.setattr(rdma, "_message_layer", lambda: layer)
+    monkeypatch.setattr(rdma, "message_layer", lambda: layer)
     monkeypatch.setenv(*setting.split("="))
     assert not rdma.transport().is_rdma
     with device.open():
@@ -59,7 +59,7 @@ def test_a_device_counts_if_it_is_open_and_mpi_is_not_held_to_tcp(device, monkey
 
 @pytest.mark.ranks(2)
 def test_the_layer_of_the_real_mpi_is_found():
-    assert rdma._message_layer() in rdma.VARIABLES
+    assert rdma.message_layer() in rdma.VARIABLES
 
 
 def findings(nodes, gbit):

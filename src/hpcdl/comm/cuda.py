@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcdl import settings
+from hpcdl.comm.rdma import message_layer
 
 GPU_SUPPORT_CUDA, GPU_SUPPORT_HIP = 0, 2
 """MPICH's MPIX_GPU_SUPPORT_ constants."""
@@ -48,8 +49,9 @@ def awareness(rocm: bool = False) -> Awareness:
 def _detected(rocm: bool) -> Awareness:
     from mpi4py import MPI  # which starts MPI: it must not be asked earlier
 
-    files = _loaded_files()
-    return detect(MPI.get_vendor(), MPI.Get_library_version(), _mpi_libraries(files), os.environ, files, rocm=rocm)
+    files = loaded_files()
+    mpi = MPI.get_vendor(), MPI.Get_library_version(), _mpi_libraries(files)
+    return detect(*mpi, os.environ, files, layer=message_layer(), rocm=rocm)
 
 
 def detect(
@@ -59,11 +61,12 @@ def detect(
     environ: Mapping[str, str],
     files: Sequence[str] = (),
     *,
+    layer: str = "",
     rocm: bool = False,
 ) -> Awareness:
     """Decide from mpi4py's `get_vendor` and `Get_library_version`, the loaded libraries and the environment.
 
-    `files` are the paths of all that the process has loaded.
+    `files` are the paths of all that the process has loaded, and `layer` is what carries the messages, such as "ucx".
     """
     (name, version), description = vendor, description.lower()
     if "cray mpich" in description:  # with the switch on and its GPU transport not linked, MPI_Init aborts
@@ -71,7 +74,11 @@ def detect(
     if name == "Open MPI" and version < (5,):
         return Awareness(False, "Open MPI before version 5 reports how it was built, not whether GPU support is on")
     answer = _query_libraries(libraries, rocm)
-    if name == "Open MPI" and answer.aware and _ucx_lacks_module("rocm" if rocm else "cuda", files, environ):
+    gpus = "rocm" if rocm else "cuda"
+    depends_on_ucx = answer.aware and layer == "ucx"  # which MPI's query does not ask
+    if depends_on_ucx and not _ucx_selects(gpus, environ.get("UCX_TLS", "")):
+        return Awareness(False, f"MPI supports this GPU, but UCX_TLS={environ['UCX_TLS']} leaves out {gpus}_copy")
+    if depends_on_ucx and name == "Open MPI" and not any(f"/libuct_{gpus}" in file for file in files):
         return Awareness(False, "Open MPI supports this GPU, but its UCX has not loaded a module for it")
     if "mvapich" in f"{name.lower()} {description}":
         variable = "MV2_USE_ROCM" if rocm else "MV2_USE_CUDA"
@@ -84,13 +91,13 @@ def detect(
     return answer
 
 
-def _ucx_lacks_module(module: str, files: Sequence[str], environ: Mapping[str, str]) -> bool:
-    """Return whether UCX may carry Open MPI's messages without this module. Open MPI's query does not ask UCX."""
-    layers = environ.get("OMPI_MCA_pml", "^")  # a list of those to use, or after ^ of those not to
-    may_use_ucx = ("ucx" in layers) != layers.startswith("^")
-    names = [Path(file).name for file in files]
-    has_ucx = any(name.startswith("libucp") for name in names)
-    return may_use_ucx and has_ucx and not any(name.startswith(f"libuct_{module}") for name in names)
+def _ucx_selects(gpus: str, transports: str) -> bool:
+    """Return whether a value of UCX_TLS keeps the transport without which UCX takes GPU memory for the host's."""
+    names = {name.strip().lstrip("\\") for name in transports.removeprefix("^").split(",")}
+    is_named = not names.isdisjoint({gpus, f"{gpus}_copy"})
+    if transports.startswith("^"):
+        return not is_named
+    return is_named or not names.isdisjoint({"all", ""})
 
 
 def _from_variable(mpi: str, variable: str, environ: Mapping[str, str]) -> Awareness:
@@ -118,7 +125,7 @@ def _from_query(function: str, aware: bool) -> Awareness:
     return Awareness(aware, f"{function} says {'yes' if aware else 'no'}")
 
 
-def _loaded_files() -> list[str]:
+def loaded_files() -> list[str]:
     """Return the paths of the files that this process has mapped; none where the system does not list them."""
     maps = Path("/proc/self/maps")
     lines = maps.read_text(errors="replace").splitlines() if maps.exists() else []

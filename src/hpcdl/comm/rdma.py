@@ -41,7 +41,7 @@ def transport() -> Transport:
     if (device := _find_open_device()) is None:
         return Transport(False, "MPI has opened no RDMA device")
     # NCCL opens the device too, and so may a part of MPI that carries no messages.
-    layer = _message_layer()
+    layer = message_layer()
     variable = VARIABLES.get(layer, "")
     transports = os.environ.get(variable, "").lower()
     if all(NON_RDMA_TRANSPORT.fullmatch(name.partition(";")[0]) for name in transports.split(",")):
@@ -60,7 +60,7 @@ def _find_open_device() -> str | None:
     return None
 
 
-def _message_layer() -> str:
+def message_layer() -> str:
     """Return the layer that carries MPI's messages, such as "ucx", or "" if it is unknown."""
     from mpi4py import MPI
 
