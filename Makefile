@@ -97,8 +97,8 @@ GPU_NP   = $(if $(filter file,$(origin NP)),$(if $(filter 0 1,$(GPUS)),2,$(GPUS)
 INSTALL  = venv=$(if $(and $(VENV),$(filter-out 0,$(GPUS))),$$(PYTHON=$(PYTHON) MPI=$(MPI) tests/gpu/install.sh $(1)),$(VENV))
 IN_VENV  = $(if $(VENV),$(patsubst $(VENV)/bin/%,$${venv}/bin/%,$(1)),$(1))
 
-run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where there is none, on emulated ones
-	@$(call INSTALL) && PYTHON=$(PYTHON) $(if $(filter file,$(origin PROGRAM)),EMULATE=cupy) tests/gpu/run.sh \
+run-gpu: $(READY) ## sum CuPy and torch arrays by each algorithm, on the GPUs or, where there is none, on emulated ones
+	@$(call INSTALL) && PYTHON=$(PYTHON) tests/gpu/run.sh \
 	  $(call IN_VENV,$(MPIEXEC) -n $(GPU_NP) $(PYTHON)) $(PROGRAM) $(ARGS)
 
 # The doctor also reports on machines without a GPU, which is no success here.
@@ -157,10 +157,10 @@ clean: ## remove caches and build products; the environments .venv* stay
 
 # The manual names the following as the method behind a claim. `make` does not list them.
 
-# Compile every kernel that CuPy generates for hpcdl with NVIDIA's and AMD's compilers, which need no GPU; ARGS="80 gfx942"
+# Compile the GPU kernel for each type and reduction with NVIDIA's and AMD's compilers, which need no GPU; ARGS="80 gfx942"
 ROCM_HOME ?= $(firstword $(wildcard /opt/rocm) build/rocm)
 test-nvrtc: build/nvrtc/.ready | $(ROCM_HOME)
-	PYTHONPATH=src ROCM_HOME=$(ROCM_HOME) build/nvrtc/bin/python tests/gpu/compile_kernels.py $(ARGS)
+	PYTHONPATH=src ROCM_HOME=$(ROCM_HOME) LD_LIBRARY_PATH=$(abspath $(ROCM_HOME))/lib build/nvrtc/bin/python tests/gpu/compile_kernels.py $(ARGS)
 
 build/rocm:
 	@command -v micromamba >/dev/null || { echo "hipRTC is needed: set ROCM_HOME, or install micromamba" >&2; exit 1; }
@@ -168,7 +168,7 @@ build/rocm:
 
 build/nvrtc/.ready:
 	python3 -m venv --clear build/nvrtc
-	build/nvrtc/bin/python -m pip install --quiet cupy-cuda13x 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*' ml-dtypes
+	build/nvrtc/bin/python -m pip install --quiet --constraint constraints.txt 'nvidia-cuda-nvrtc==13.*' numpy
 	@touch $@
 
 # Test on verbs, in an emulated Linux with Soft-RoCE; ARGS=forks runs one case of tests/guests/verbs.sh

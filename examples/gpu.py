@@ -1,10 +1,11 @@
-"""Sum a CuPy array over all GPUs, with one rank for each: mpiexec -n 2 python gpu.py
+"""Sum a CuPy array and a torch tensor over all GPUs, with one rank for each: mpiexec -n 2 python gpu.py
 
 `make run-gpu` installs CuPy and runs this; without a GPU, on an emulator.
 """
 
 import sys
 import time
+from contextlib import suppress
 
 import numpy as np
 
@@ -26,18 +27,27 @@ model = cupy.cuda.runtime.getDeviceProperties(gpu)["name"].decode()
 sys.stdout.write(f"rank {rank}, local rank {local_rank}, takes cuda:{gpu} ({model})\n")
 sys.stdout.flush()
 
+libraries = {"CuPy": (cupy.asarray, cupy.asnumpy)}  # how each copies an array to the GPU, and back
+with suppress(ImportError):
+    import torch
+
+    if torch.cuda.is_available():
+        torch.cuda.set_device(gpu)
+        libraries["torch"] = (lambda array: torch.from_numpy(array).cuda(), lambda tensor: tensor.cpu().numpy())
+
 is_real = "emulated" not in model.lower()
 pattern = np.arange(1 << 24 if is_real else 1 << 18, dtype="float32") % 251
-for algorithm in ("ring", "halving" if size.bit_count() == 1 else "folded", "binary_blocks", "auto"):
-    x = cupy.asarray(pattern + rank)
-    hpcdl.allreduce(x, algorithm=algorithm)  # in place: now x is the sum over all ranks
-    np.testing.assert_array_equal(x.get(), pattern * size + sum(range(size)))
+for library, (upload, download) in libraries.items():
+    for algorithm in ("ring", "halving" if size.bit_count() == 1 else "folded", "binary_blocks", "auto"):
+        x = upload(pattern + rank)
+        hpcdl.allreduce(x, algorithm=algorithm)  # in place: now x is the sum over all ranks
+        np.testing.assert_array_equal(download(x), pattern * size + sum(range(size)))
 
-    with hpcdl.plan_allreduce(x, algorithm=algorithm) as plan:  # for a sum that is repeated
-        began = time.perf_counter()
-        for _ in range(10 if is_real else 1):
-            plan()  # it returns when the GPU has finished
-        bus_bandwidth = 2 * (size - 1) / size * x.nbytes * 10 / (time.perf_counter() - began) / 1e9
-        speed = f", {bus_bandwidth:.1f} GB/s" if is_real else ""
-        if rank == 0:
-            print(f"{algorithm}: right, route: {plan.route or 'none'}{speed}", flush=True)
+        with hpcdl.plan_allreduce(x, algorithm=algorithm) as plan:  # for a sum that is repeated
+            began = time.perf_counter()
+            for _ in range(10 if is_real else 1):
+                plan()  # it returns when the GPU has finished
+            bus_bandwidth = 2 * (size - 1) / size * x.nbytes * 10 / (time.perf_counter() - began) / 1e9
+            speed = f", {bus_bandwidth:.1f} GB/s" if is_real else ""
+            if rank == 0:
+                print(f"{library}, {algorithm}: right, route: {plan.route or 'none'}{speed}", flush=True)

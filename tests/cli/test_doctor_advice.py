@@ -19,30 +19,30 @@ def advice(seconds, wrong=None):
     return dict(re.findall(r"HPCDL_(\w+)=(\d)", results.verdict([])[1]))
 
 
-def route_of(library, algorithm, routes, variables):
+def route_of(algorithm, routes, variables):
     """The rules of docs/collectives/gpu.md, for a machine with these routes."""
     if NCCL in routes and variables.get("NCCL", "1" if algorithm == "auto" else "0") == "1":
         return NCCL
-    if library == "cupy" and variables.get("CUDA_IPC") == "1":
+    if IPC in routes and variables.get("CUDA_IPC") != "0":
         return IPC
     return POINTERS if POINTERS in routes and variables.get("CUDA_AWARE") != "0" else STAGED
 
 
-def test_torch_keeps_nccl_where_cuda_ipc_is_faster_for_cupy():
-    times = {STAGED: 100, NCCL: 20, IPC: 18}
-    seconds = {(*call, route): times[route] for call in CALLS for route in times if (call[0], route) != ("torch", IPC)}
-    assert advice(seconds) == {"NCCL": "1", "CUDA_IPC": "0"}
+def seconds_by_route(times):
+    return {(*call, route): seconds for call in CALLS for route, seconds in times.items()}
 
 
-def test_cuda_ipc_is_advised_where_torch_has_nothing_better_than_staging():
-    seconds = {(*call, STAGED): 100 for call in CALLS} | {(*call, IPC): 18 for call in CALLS[:2]}
-    assert advice(seconds) == {"CUDA_IPC": "1"}
+def test_cuda_ipc_is_advised_where_it_is_faster_than_nccl():
+    assert advice(seconds_by_route({STAGED: 100, NCCL: 20, IPC: 18})) == {"NCCL": "0", "CUDA_IPC": "1"}
 
 
-def test_torch_keeps_nccl_where_staging_is_wrong():
-    times = {STAGED: 100, NCCL: 20, IPC: 18}
-    seconds = {(*call, route): times[route] for call in CALLS for route in times if (call[0], route) != ("torch", IPC)}
-    assert advice(seconds, wrong=STAGED) == {"NCCL": "1", "CUDA_IPC": "0"}
+def test_cuda_ipc_is_turned_off_where_staging_is_faster():
+    assert advice(seconds_by_route({STAGED: 10, IPC: 18})) == {"CUDA_IPC": "0"}
+
+
+def test_nccl_is_kept_where_staging_is_wrong():
+    """Without it, what CUDA IPC does not serve would be staged."""
+    assert advice(seconds_by_route({STAGED: 100, NCCL: 18, IPC: 16}), wrong=STAGED)["NCCL"] == "1"
 
 
 def test_advice_avoids_a_wrong_route_and_is_no_slower_than_the_defaults():
@@ -52,8 +52,8 @@ def test_advice_avoids_a_wrong_route_and_is_no_slower_than_the_defaults():
         wrong = random.choice([None, None, *routes[1:]])
         sound = [route for route in routes if route != wrong]
         seconds = {(*call, route): random.uniform(1, 3) for call in CALLS for route in routes}
-        variables = advice({key: time for key, time in seconds.items() if key[::2] != ("torch", IPC)}, wrong)
+        variables = advice(seconds, wrong)
         for call in CALLS:
-            advised = route_of(*call, routes, variables)
+            advised = route_of(call[1], routes, variables)
             assert advised != wrong
-            assert seconds[(*call, advised)] <= seconds[(*call, route_of(*call, sound, {}))], (seconds, variables)
+            assert seconds[(*call, advised)] <= seconds[(*call, route_of(call[1], sound, {}))], (seconds, variables)

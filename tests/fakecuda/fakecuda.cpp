@@ -148,29 +148,10 @@ struct Stream {
     bool capturing = false;
 };
 
-struct Progress {  // of an exported event, in memory that its importers map: counts of its records
-    std::atomic<long> recorded, wanted, reached, destroyed;
-    int process;
-};
 struct Event {
-    unsigned flags;
     Task last = nullptr;
-    Progress *progress = nullptr;
-    int file = -1;
-    bool imported = false;
     int device = current;
 };
-
-// In ipc.h.
-void serve();
-void before_free(void *pointer);
-Task record_exported(Event &event, Stream *stream);
-Task latest_record(const Event &event);
-
-Task task_of(void *event) {
-    Event &known = *static_cast<Event *>(event);
-    return known.imported ? latest_record(known) : known.last;
-}
 
 std::vector<Stream *> &streams = *new std::vector<Stream *>{
     new Stream{0, true, true}, new Stream{1, true, true}, new Stream{2, true, true}, new Stream{3, true, true}};
@@ -211,7 +192,6 @@ void advance(Task last, int most) {
 // Other threads may call the runtime during the wait.
 int finish(Task last) {
     while (advance(last, 1 << 30), last && !last->done && !faults.is_lost()) {
-        serve();  // the process that is waited for may first need work of this one
         mutex.unlock(), usleep(50), mutex.lock();
     }
     return faults.is_lost() ? fail(illegal_address) : ok;
@@ -261,7 +241,7 @@ int copy(void *to, const void *from, size_t size, Stream *stream) {
 
 }  // namespace
 
-#include "ipc.h"
+#include "driver.h"
 
 // ------------------------------------------------------------------------------------------------------- runtime API
 
@@ -320,7 +300,6 @@ API int cudaFree(void *pointer) {
     MAY_FAIL(lasting);
     LOCKED;
     if (!pointer) return ok;
-    before_free(pointer);
     Device &device = all[device_of(pointer)];
     finish_device(device_of(pointer));  // as CUDA does, for all that it does not promise it
     auto found = device.taken.find(static_cast<char *>(pointer));
@@ -387,20 +366,19 @@ API int cudaStreamIsCapturing(void *stream, int *result) {
     LOCKED;
     return *result = stream_of(stream)->capturing, ok;
 }
-API int cudaStreamWaitEvent(void *stream, void *event, unsigned) {
+API int cudaStreamWaitEvent(void *stream, Event *event, unsigned) {
     MAY_FAIL(lasting | passing);
     LOCKED;
-    return enqueue(stream_of(stream), 0, nullptr, task_of(event)), ok;
+    return enqueue(stream_of(stream), 0, nullptr, event->last), ok;
 }
 
-API int cudaEventCreateWithFlags(void **result, unsigned flags) {
+API int cudaEventCreateWithFlags(void **result, unsigned) {
     MAY_FAIL(lasting | passing);
-    return *result = new Event{flags}, ok;
+    return *result = new Event, ok;
 }
 API int cudaEventDestroy(Event *event) {
     MAY_FAIL(lasting);
     LOCKED;
-    if (event->progress && !event->imported) event->progress->destroyed = 1;
     return delete event, ok;
 }
 API int cudaEventRecord(Event *event, void *handle) {
@@ -408,19 +386,18 @@ API int cudaEventRecord(Event *event, void *handle) {
     LOCKED;
     Stream *stream = stream_of(handle);
     if (event->device != stream->device) return fail(invalid_handle);
-    if (event->progress) return event->last = record_exported(*event, stream), ok;
     event->last = enqueue(stream, 0, nullptr);
     if (event->last->before.empty()) advance(event->last, 1);  // on an idle stream
     return ok;
 }
-API int cudaEventSynchronize(void *event) {
+API int cudaEventSynchronize(Event *event) {
     MAY_FAIL(lasting);
     LOCKED;
-    return counts[waits]++, finish(task_of(event));
+    return counts[waits]++, finish(event->last);
 }
-API int cudaEventQuery(void *event) {
+API int cudaEventQuery(Event *event) {
     LOCKED;
-    Task task = task_of(event);
+    Task task = event->last;
     bool is_first = task && !task->done && !task->polled;
     if (is_first) counts[waits]++, task->polled = true;
     advance(task, 1);  // who asks often enough sees it end
@@ -439,15 +416,28 @@ struct Module {
 };
 struct Function {
     std::function<void()> (*bind)(void **);  // by FAKECUDA_KERNEL in include/cuda_runtime.h
+    size_t (*first_parameter_bytes)();
     int device;
 };
+
+// Bind a kernel of one parameter to torch's memory, whose bytes lie elsewhere than its addresses say.
+std::function<void()> bind_for_torch(const Function &function, void **params) {
+    std::vector<size_t> words(function.first_parameter_bytes() / sizeof(size_t));
+    memcpy(words.data(), params[0], function.first_parameter_bytes());
+    for (size_t &word : words) {
+        char *address = reinterpret_cast<char *>(word << 1 >> 1);  // the highest bit may be a mark
+        word += size_t(torch()->reach(address) - address);
+    }
+    void *moved = words.data();
+    return function.bind(&moved);
+}
 
 }  // namespace
 
 API int cuGetErrorName(int status, const char **name) { return *name = cudaGetErrorName(status), ok; }
 API int cuGetErrorString(int status, const char **text) { return *text = cudaGetErrorString(status), ok; }
 API int cuModuleLoadData(void **result, const char *path) {  // nvrtc.cpp gives a path for a "cubin"
-    MAY_FAIL(lasting | device_memory);
+    DRIVER_CALL(lasting | device_memory);
     void *library = dlopen(path, RTLD_NOW | RTLD_LOCAL);
     if (!library) return fprintf(stderr, "fakecuda: %s\n", dlerror()), invalid_image;
     return *result = new Module{library, current}, ok;
@@ -456,18 +446,18 @@ API int cuModuleUnload(void *) { return ok; }  // kernels of it may still be wai
 API int cuModuleGetFunction(void **result, void *handle, const char *name) {
     Module *module = static_cast<Module *>(handle);
     void *bind = dlsym(module->library, (std::string("fakecuda_") + name).c_str());
-    return *result = new Function{reinterpret_cast<decltype(Function::bind)>(bind), module->device}, bind ? ok : not_found;
+    void *bytes = dlsym(module->library, (std::string("fakecuda_bytes_") + name).c_str());
+    *result = new Function{reinterpret_cast<decltype(Function::bind)>(bind), reinterpret_cast<size_t (*)()>(bytes), module->device};
+    return bind ? ok : not_found;
 }
-API int cuLaunchKernel(void *function, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, void *handle,
-                       void **params, void **) {
-    MAY_FAIL(lasting | passing);
-    LOCKED;
-    Function *known = static_cast<Function *>(function);
-    Stream *stream = stream_of(handle);
+API int cuLaunchKernel(void *function, unsigned blocks, unsigned, unsigned, unsigned threads, unsigned, unsigned, unsigned,
+                       void *stream, void **params, void **) {
+    DRIVER_CALL(lasting | passing, stream, true);
+    Function &known = *static_cast<Function *>(function);
+    if (!blocks || !threads) return invalid_value;
     // A kernel runs on the device that it was loaded for, which must be the current one, in one of that one's streams.
-    if (stream->device != current || known->device != current) return invalid_handle;
-    counts[kernels]++;
-    return enqueue(stream, 1u << current, known->bind(params)), ok;
+    if (known.device != current) return invalid_handle;
+    return submit(stream, is_torchs(stream) ? bind_for_torch(known, params) : known.bind(params), nullptr) ? ok : invalid_handle;
 }
 
 API long fakecuda_count(int which) { return counts[which]; }

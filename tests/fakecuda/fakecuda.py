@@ -55,7 +55,7 @@ def forget_contexts():
 
 @contextmanager
 def broken_ipc(how):
-    """Let "export", "open" or "event" fail in this process, or let "wrong" open memory that holds other data."""
+    """Let "memory", "export", "open" or "event" fail in this process, or let "wrong" open other memory."""
     library().fakecuda_break_ipc(how.encode())
     try:
         yield
@@ -74,8 +74,8 @@ def capturing(stream):
 
 
 def ipc_allocations():
-    """Return how many allocations this process has exported, and how many it has open."""
-    return library().fakecuda_exports(), library().fakecuda_imports()
+    """Return how many allocations this process has from the driver, and how many of others it has open."""
+    return library().fakecuda_allocations(), library().fakecuda_imports()
 
 
 def redirect_pathfinder():
@@ -95,6 +95,16 @@ def redirect_pathfinder():
 
     pathfinder.load_nvidia_dynamic_lib = load
     pathfinder.find_nvidia_header_directory = lambda name: str(HERE / "include")
+
+
+def redirect_compiler():
+    """Give whoever loads NVRTC by its name the emulator's. A CUDA build of torch loads NVIDIA's by its path."""
+    load = ctypes.CDLL.__init__
+
+    def load_emulated(self, name, *arguments, **keywords):
+        load(self, "libcuda.so.1" if str(name).startswith("libnvrtc.so.") else name, *arguments, **keywords)
+
+    ctypes.CDLL.__init__ = load_emulated
 
 
 @cache
@@ -152,4 +162,5 @@ def refuse_real_gpus():
 
 def install():
     refuse_real_gpus()
+    redirect_compiler()
     sys.meta_path.insert(0, Redirecting())

@@ -50,6 +50,8 @@ bool make(const std::string &target, const std::string &from, const std::string 
 
 API const char *nvrtcGetErrorString(int) { return "the emulated compiler cannot do it"; }
 API int nvrtcVersion(int *major, int *minor) { return *major = 12, *minor = 9, ok; }
+API int nvrtcGetNumSupportedArchs(int *count) { return *count = 1, ok; }
+API int nvrtcGetSupportedArchs(int *archs) { return *archs = 90, ok; }
 API int nvrtcCreateProgram(void **result, const char *source, const char *, int, const char **, const char **) {
     return *result = new Program{source, "", ""}, ok;
 }
@@ -65,15 +67,19 @@ API int nvrtcCompileProgram(void *handle, int count, const char **options) {
         program.binary = "// fakecuda " + std::to_string(version) + "\n";
         return ok;
     }
-    for (const char *word : {"threadIdx", "__shared__", "__sync"})
+    for (const char *word : {"__shared__", "__sync"})
         if (source.find(word) != std::string::npos) {
-            program.log = std::string("fakecuda has one thread for a kernel, and this one speaks of ") + word;
+            program.log = std::string("fakecuda runs a kernel's threads one by one, and this one speaks of ") + word;
             return compilation;
         }
     std::string command = "${CXX:-g++} -std=gnu++17 -O1 -fPIC -w -fpermissive -fno-strict-aliasing -fwrapv"
                           " -ffp-contract=off -fvisibility=hidden -D__CUDACC_VER_MAJOR__=12 -I" + for_shell(include);
+    // A source that places its threads itself gets three blocks of three, and its macros apart from the headers.
+    bool has_threads = source.find("threadIdx") != std::string::npos;
+    std::string macros;
+    if (has_threads) command += " -DFAKECUDA_THREADS=3";
     for (int i = 0; i < count; i++)
-        if (!strncmp(options[i], "-I", 2) || !strncmp(options[i], "-D", 2)) command += " " + for_shell(options[i]);
+        if (!strncmp(options[i], "-I", 2) || !strncmp(options[i], "-D", 2)) (has_threads ? macros : command) += " " + for_shell(options[i]);
     static const std::regex kernel(R"(__global__\s+void\s+([A-Za-z_]\w*)\s*\()");
     std::string entries = "\n";
     for (std::sregex_iterator it(source.begin(), source.end(), kernel), end; it != end; ++it)
@@ -87,9 +93,9 @@ API int nvrtcCompileProgram(void *handle, int count, const char **options) {
     auto named = [](const std::string &content) {
         return BUILT "/" + std::to_string(std::hash<std::string>()(content));
     };
-    std::string first = named(headers + command + std::to_string(version)) + ".h", library = named(source + first) + ".so";
+    std::string first = named(headers + command + std::to_string(version)) + ".h", library = named(source + macros + first) + ".so";
     if (!make(first + ".gch", first, headers, command + " -x c++-header", program.log) ||
-        !make(library, library + ".cpp", source, command + " -shared -nostdlib -include " + for_shell(first), program.log))
+        !make(library, library + ".cpp", source, command + macros + " -shared -nostdlib -include " + for_shell(first), program.log))
         return compilation;
     program.binary = library;
     return ok;

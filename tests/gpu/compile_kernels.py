@@ -1,137 +1,85 @@
-"""Compile hpcdl's GPU kernels with the real NVRTC and hipRTC: make test-nvrtc. It needs no GPU.
+"""Compile hpcdl's GPU kernel with the real NVRTC and hipRTC: make test-nvrtc. It needs no GPU.
 
 The arguments name architectures, such as 80 for NVIDIA's and gfx90a for AMD's.
 
-CuPy generates the source for each type, operation, mix of 16- and 32-bit terms and width of index. The status is 1
-unless all compile, the parameters of the widest fit into 4 KiB, no product has a fused multiply-add, and no sum or mean
-of real numbers has one or an approximate division. Nor may arithmetic or an ordering flush subnormal numbers. For AMD,
-only the products are searched for fused operations, as it divides by them.
-The kernels of one type share a file, to save time.
+The status is 1 unless it compiles for each type and reduction, by hpcdl's own calls of the compilers. For NVIDIA it
+must have no fused multiply-add, no approximate division, no flushing of subnormal numbers and no local memory. For AMD,
+only the products are searched for fused operations, as it divides by them, and its runtime must have each function.
 """
 
+import contextlib
+import os
 import re
 import sys
-import warnings
+import tempfile
 from itertools import product
-from unittest.mock import patch
+from pathlib import Path
 
-import cupy
-import hiprtc
-import ml_dtypes
-import numpy as np
-from cupy._core import _kernel
-from cupy.cuda import compiler
+import nvidia
 
-from hpcdl.arrays.cupy_kernel import _EXPRESSIONS, MAX_TERMS, reduction_kernel
-from hpcdl.arrays.host import HALVES, TYPES
+from hpcdl.arrays.host import TYPES
 from hpcdl.arrays.vector import check_op
 from hpcdl.errors import UnsupportedArrayError
+from hpcdl.kernel.arithmetic import UFUNCS
+from hpcdl.runtime.gpu import driver
+from hpcdl.runtime.gpu.kernels import options_for, source
 
-ARRAY, INDEXER, SCALAR = 1, 2, 3  # the kinds of CuPy's kernel arguments
-WIDENS_DIVISOR = "cvt.ftz.f64.f32"  # the only float32 in a kernel of float64, and a number of ranks
-warnings.simplefilter("ignore")
-
-
-class CaughtError(Exception):
-    """Holds the source and the options that CuPy was about to compile."""
-
-
-def catch(source, options, *_, **__):
-    raise CaughtError(source, options)
+UNWANTED = r"fma\.\S*|div\.(?:approx|full)\S*|\S*\.ftz\S*|\.local"
+AMD_FUSED = r"\bv_(?:pk_)?fma\w*_f(?:16|32|64)"
+"""The instructions that round a product and a sum once. v_mad and v_mac round twice."""
 
 
-compiler._compile_using_nvrtc_no_warning = catch
-compiler._get_arch = lambda: "80"  # these two would ask the GPU
-compiler._get_arch_for_options_for_nvrtc = lambda arch=None: ("-arch=sm_80", "cubin")
+def reductions(dtype):
+    """Yield the kernel's function for each reduction of a type."""
+    for op, function in UFUNCS.items():
+        with contextlib.suppress(UnsupportedArrayError):
+            check_op(op, dtype)
+            if op != "mean":
+                yield function
 
 
-def source_of(op, name, flags, short_index, *, is_hip):
-    """Return the source that CuPy generates for a kernel, the options that it passes on, and those that hpcdl adds."""
-    stored = np.dtype(ml_dtypes.bfloat16 if name == "bfloat16" else name)
-    *terms, target = (np.dtype("float32") if flag or name == "float32" else stored for flag in flags)
-    is_float32 = tuple(each == np.float32 for each in (*terms, target))
-    with patch.object(cupy.cuda.runtime, "is_hip", is_hip):
-        kernel = reduction_kernel.__wrapped__(op, name, is_float32, divides=op == "mean")
-    type_map = kernel._decide_params_type((*terms, None), (target,))[2]
-    arrays = [_kernel._ArgInfo(ARRAY, cupy.ndarray, dtype, 1, True, short_index) for dtype in (*terms, target)]
-    scalar = _kernel._ArgInfo(SCALAR, cupy._core._scalar.CScalar, np.dtype("float32"), 0, True, True)
-    indexer = _kernel._ArgInfo(INDEXER, cupy._core._carray.Indexer, None, 1, True, short_index)
-    arguments = (*arrays[:-1], scalar, arrays[-1], indexer)
-    generate = _kernel._get_elementwise_kernel_code.__wrapped__  # its cache would ask for the current GPU
-    try:
-        code = generate(arguments, type_map, kernel.params, kernel.operation, kernel.name, kernel.preamble)
-        cupy._core.core.compile_with_cache(code, () if is_hip else kernel.kwargs["options"])  # it asks NVRTC first
-    except CaughtError as caught:
-        return *caught.args, kernel.kwargs["options"]
+def problems_for_nvidia(options, arch):
+    (library,) = (file for folder in nvidia.__path__ for file in Path(folder).glob("*/lib/libnvrtc.so.*"))
+    compiler = driver.Compiler(str(library), is_rocm=False)
+    assert compiler.compile(source(), [*options, compiler.target_for(int(arch))]).startswith(b"\x7fELF")
+    return {*re.findall(UNWANTED, compiler.compile(source(), [*options, f"-arch=compute_{arch}"]).decode())}
 
 
-def cases(name):
-    for op in _EXPRESSIONS:
-        try:
-            check_op(op, name)
-        except UnsupportedArrayError:
-            continue
-        yield op, (False,) * 4, True
-        if op == "sum":
-            yield op, (False,) * 3, False
-        if op == ("mean" if "float" in name or "complex" in name else "sum"):
-            yield op, (False,) * (MAX_TERMS + 1), True
-        if op == "mean":
-            yield op, (False,) * 2, True
-        if name in HALVES and op in ("sum", "mean", "prod"):
-            for flags in product((False, True), repeat=3):
-                yield op, flags, True
+def problems_for_amd(options, arch):
+    compiler = driver.Compiler(f"{Path(os.environ['ROCM_HOME']).resolve()}/lib/libhiprtc.so", is_rocm=True)
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):  # where it saves the assembly
+        compiler.compile(source(), [*options, f"--offload-arch={arch}", "-save-temps"])
+        assembly = "".join(file.read_text() for file in Path(folder).glob("*.s"))
+    assert "hpcdl_moves" in assembly
+    # Division by the number of ranks is in each kernel, so a fused product would add to those of the sum.
+    return re.findall(AMD_FUSED, assembly)
 
 
-def file_of(name, *, is_hip):
-    """Return one source with all kernels of a type, their number, all of CuPy's options, and hpcdl's among them."""
-    includes, bodies = {}, []
-    for number, (op, flags, short_index) in enumerate(cases(name)):
-        source, options, hpcdl_options = source_of(op, name, flags, short_index, is_hip=is_hip)
-        includes |= dict.fromkeys(re.findall(r"#include.*", source))
-        body = re.sub(r"(hpcdl_\w+)", rf"\1_{number}", re.sub(r"#include.*", "", source))
-        bodies.append(f"namespace n{number} {{{body}}}")
-    return "\n".join([*includes, *bodies]), len(bodies), options, hpcdl_options
+def check_for_amd(dtype, arch):
+    found = {function: problems_for_amd(options_for(dtype, function), arch) for function in reductions(dtype)}
+    return {"fused products"} if len(found["multiply"]) > len(found["add"]) else set()
 
 
-def check_for_nvidia(name, arch):
-    """Compile the kernels of a type. Return their number, and whether they pass."""
-    source, count, options, _ = file_of(name, is_hip=False)
-    program = compiler._NVRTCProgram(source, "k.cu", method="cubin")
-    program.compile((*options, f"-arch=sm_{arch}", "--device-as-default-execution-space"))
-    ptx = cupy.cuda.nvrtc.getPTX(program.ptr).decode()
-    widest, fused = 0, set()
-    for kernel, text in re.findall(r"\.entry (\w+)(.*?)\n}\n", ptx, re.DOTALL):
-        widest = max(widest, 8 + sum(map(int, re.findall(r"_param_\d+\[(\d+)\]", text))))
-        if re.search(r"fma\.|div\.(approx|full)", text):
-            fused.add(kernel.split("_")[1])
-    instructions = re.findall(r"\b(?:add|sub|mul|div|rcp|min|max|cvt|setp?\.[lg][te]\b)\S*\.ftz\S*", ptx)
-    flushing = sorted({*instructions} - {WIDENS_DIVISOR})
-    found = f"parameters {widest} bytes, fused: {sorted(fused)}, flushing: {flushing}"
-    print(f"{name}, sm_{arch}: {count} kernels, {found}", flush=True)
-    return count, widest <= 4096 and not flushing and not fused - ({"mean"} if name == "complex128" else set())
+def check_for_nvidia(dtype, arch):
+    return {each for function in reductions(dtype) for each in problems_for_nvidia(options_for(dtype, function), arch)}
 
 
-def check_for_amd(name, arch):
-    """As `check_for_nvidia`."""
-    if name == "bfloat16" and not hiprtc.has_bfloat16():
-        print(f"{name}, {arch}: not compiled, as ROCM_HOME lacks hip_bf16.h", flush=True)
-        return 0, True
-    source, count, _, options = file_of(name, is_hip=True)
-    kernels = hiprtc.assembly_of_kernels(source, options, arch)
-    fused = {kernel.split("_")[1] for kernel, text in kernels.items() if re.search(hiprtc.FUSED, text)}
-    print(f"{name}, {arch}: {len(kernels)} kernels, fused: {sorted(fused)}", flush=True)
-    return count, len(kernels) == count and "prod" not in fused
+def check_names_for_amd():
+    """Raise AttributeError unless AMD's runtime has each function of the driver that hpcdl calls."""
+    runtime = driver._Library(f"{os.environ['ROCM_HOME']}/lib/libamdhip64.so", str, is_rocm=True)
+    for name in {*re.findall(r"\bcu[A-Z]\w+", Path(driver.__file__).read_text())}:
+        runtime.unchecked(name)
 
 
 def main():
-    total = failures = 0
-    for name, arch in product(TYPES, sys.argv[1:] or ["80", "gfx90a"]):
-        check = check_for_amd if arch.startswith("gfx") else check_for_nvidia
-        count, passes = check(name, arch)
-        total += count
-        failures += not passes
-    print(total, "kernels; CuPy", cupy.__version__)
+    architectures = sys.argv[1:] or ["80", "gfx90a"]
+    if any(arch.startswith("gfx") for arch in architectures):
+        check_names_for_amd()
+    failures = 0
+    for dtype, arch in product(TYPES, architectures):
+        problems = (check_for_amd if arch.startswith("gfx") else check_for_nvidia)(dtype, arch)
+        print(f"{dtype}, {arch}: {', '.join(sorted(problems)) or 'passed'}", flush=True)
+        failures += bool(problems)
     return int(bool(failures))
 
 

@@ -224,6 +224,12 @@ def route_log(monkeypatch):
 
 
 @pytest.fixture
+def general_path(monkeypatch):
+    """Keeps blocking all-reduces from their shortcuts."""
+    monkeypatch.setattr("hpcdl.runtime.gpu.shortcut.find", lambda *_: None)
+
+
+@pytest.fixture
 def take_route(request, route_log, monkeypatch):
     """take_route(name) sends all schedules by one of ROUTES, and fails the test if another carries any data."""
 
@@ -231,6 +237,9 @@ def take_route(request, route_log, monkeypatch):
         if name == "nccl":
             request.getfixturevalue("with_nccl")
         variables, route_log.expected = ROUTES[name]
+        request.getfixturevalue("general_path")
+        if name == "ipc":
+            monkeypatch.setattr("hpcdl.runtime.gpu.short.SHORT_BYTES", -1)
         for variable, value in variables.items():
             monkeypatch.setattr(f"hpcdl.settings.{variable}", value)
 
@@ -245,12 +254,13 @@ def auto_by_nccl(take_route, monkeypatch):
 
 
 @pytest.fixture
-def by_mpi(monkeypatch):
-    """Keeps `auto` from NCCL."""
+def by_mpi(monkeypatch, general_path):
+    """Keeps all calls from NCCL and CUDA IPC."""
     monkeypatch.setattr("hpcdl.settings.NCCL", False)
+    monkeypatch.setattr("hpcdl.settings.CUDA_IPC", False)
 
 
-@pytest.fixture(params=["mpi", "nccl"])
+@pytest.fixture(params=["mpi", "nccl", "ipc"])
 def transport(request, by_mpi, take_route):
-    """Runs a test twice: with all schedules on mpi4py's messages, and with all on NCCL's."""
+    """Runs a test three times: with all schedules on mpi4py's messages, on NCCL's, and by CUDA IPC."""
     take_route(request.param)

@@ -8,7 +8,7 @@ sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from gpus import is_rocm, why_no_nccl, with_cupy, with_torch
 
-from hpcdl.arrays import nccl
+from hpcdl.runtime.gpu.nccl import library as nccl
 
 
 def problems():

@@ -16,7 +16,7 @@ from hpcdl.cli.doctor import acceptance, bug_report, ddp_step, gpu_checks
 from hpcdl.cli.doctor.gpu_checks import CORRECT, INCORRECT, IPC, NCCL, POINTERS, STAGED, Result
 from hpcdl.cli.doctor.verdict import Entry, Results
 from hpcdl.comm.cuda import mpi_reads_devices
-from hpcdl.runtime.device import nccl_setup
+from hpcdl.runtime.gpu.nccl import setup as nccl_setup
 from hpcdl.testing.launch import run_ranks
 
 pytestmark = pytest.mark.thorough
@@ -55,8 +55,8 @@ def table(report):
 def test_every_algorithm_is_checked_on_every_route_beside_nccl_mpi_and_torch(accept, with_nccl, emulators):
     errors, report = accept()
     by_mpi = {STAGED, POINTERS} if mpi_reads_devices() else {STAGED}
-    for library, routes in (("cupy", by_mpi | {NCCL, IPC}), ("torch", by_mpi | {NCCL})):
-        expected = dict.fromkeys(ALGORITHMS, routes) | {"NCCL alone": {NCCL}, "MPI alone": by_mpi}
+    for library in ("cupy", "torch"):
+        expected = dict.fromkeys(ALGORITHMS, by_mpi | {NCCL, IPC}) | {"NCCL alone": {NCCL}, "MPI alone": by_mpi}
         expected |= dict.fromkeys(MESSAGES, by_mpi)
         assert {call: table(report)["2 of a node", library, "4 KiB", call] for call in expected} == expected
     assert not errors and "a step of hpcdl's DDP: " in report and "a step of torch's DDP over the backend" in report
@@ -82,7 +82,7 @@ def test_what_is_left_out_is_named(comm, accept, monkeypatch):
 
 
 def test_a_wrong_sum_fails_the_run_and_its_route_is_turned_off(accept, with_nccl, monkeypatch):
-    monkeypatch.setattr("hpcdl.runtime.device.nccl_launch.Launches.launch", lambda *_: None)
+    monkeypatch.setattr("hpcdl.runtime.gpu.nccl.transport.Launches.launch", lambda *_: None)
     errors, report = accept(without="cupy")
     assert "the first: ring by NCCL: torch, 4 KiB" in errors[0] and "a step of hpcdl's DDP: WRONG" in report
     assert "Verdict: FAILED" in report and "export HPCDL_NCCL=0" in report

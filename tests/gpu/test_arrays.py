@@ -18,11 +18,10 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl import collectives, settings
-from hpcdl.arrays.device import device_of
 from hpcdl.cli.selftest.cases import put, read
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime import compiled
-from hpcdl.runtime.device.kernels import Kernels
+from hpcdl.runtime.gpu.kernels import Kernel
 
 
 @pytest.mark.ranks(2, 3)
@@ -242,6 +241,7 @@ def test_scratch_lives_as_long_as_the_kernels_that_read_it(comm: MPI.Intracomm, 
     assert (read(mine) == comm.size).all()
 
 
+@pytest.mark.usefixtures("by_mpi")
 def test_where_one_rank_lacks_the_memory_all_refuse_and_can_go_on(
     comm: MPI.Intracomm, cupy_library: Library, cupy: Any
 ) -> None:
@@ -274,16 +274,6 @@ class Asked:
         monkeypatch.setattr(place, name, counted)
 
 
-def test_whoever_waits_its_kernels_run_on_the_communication_stream(
-    comm: MPI.Intracomm, cupy_library: Library, cupy: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    added = Asked(monkeypatch, cupy, Kernels, "launch")
-    with cupy_library.stream():
-        work = hpcdl.iallreduce(cupy_library.ones(100_003), comm, algorithm="ring")
-    stream = device_of(work.result()).communication_stream()
-    assert added.streams == {stream.ptr}
-
-
 def test_a_second_call_of_a_signature_compiles_nothing(
     comm: MPI.Intracomm, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -291,7 +281,10 @@ def test_a_second_call_of_a_signature_compiles_nothing(
     for form in ("plain", "i", "plan", "plain"):
         x = call("allreduce", form, cupy.array(x), comm)
     kinds = [signature.kind for _, _, signature in made.calls]
-    assert kinds in (["device"], ["device", "nccl"]) and (read(x) == comm.size**4).all()
+    assert (
+        kinds in (["private", "device"], ["private", "device", "nccl"], ["device", "nccl"])
+        and (read(x) == comm.size**4).all()
+    )
 
 
 def test_pieces_go_from_device_to_device(comm: MPI.Intracomm, library: Library) -> None:
@@ -320,9 +313,10 @@ def test_a_kept_plan_keeps_no_array(comm: MPI.Intracomm, cupy: Any) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*staged through host memory")
+@pytest.mark.usefixtures("by_mpi")
 def test_a_large_array_is_added_by_few_kernels(comm: MPI.Intracomm, cupy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pieces of 1 MiB would suit a processor's cache."""
-    added, x = Asked(monkeypatch, cupy, Kernels, "launch"), cupy.ones(comm.size << 20, "float32")
+    added, x = Asked(monkeypatch, cupy, Kernel, "launch"), cupy.ones(comm.size << 20, "float32")
     hpcdl.allreduce(x, comm, algorithm="ring")
     assert len(added.calls) == comm.size - 1
 

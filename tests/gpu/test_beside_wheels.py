@@ -12,7 +12,7 @@ PROGRAM = """
 import site, sys
 site.PREFIXES.insert(0, sys.argv[1])
 import cupy
-from hpcdl.arrays import nccl
+from hpcdl.runtime.gpu.nccl import library as nccl
 print((cupy.ones(2) + 1).get(), nccl.load().get_version() > 0)
 """
 

@@ -75,22 +75,14 @@ def test_on_the_default_stream_and_on_another(comm, library, library_stream, tra
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.parametrize(("rows", "transport"), [(5, "mpi"), (9001, "mpi"), (101, "nccl")], indirect=["transport"])
+@pytest.mark.parametrize(
+    ("rows", "transport"), [(5, "mpi"), (9001, "mpi"), (101, "nccl"), (9001, "ipc")], indirect=["transport"]
+)
 @pytest.mark.exhaustive(but=["5-mpi", "torch-101-nccl"])
 def test_on_three_ranks(comm, library, transport, rows):
     with library.stream():
         for dtype in ("float32", "float16"):
             compare(comm, library, rows, dtype)
-
-
-@pytest.mark.ranks(2, 3)
-@pytest.mark.exhaustive(only="np2")
-def test_by_cuda_ipc(comm, cupy_library, take_route):
-    take_route("ipc")
-    with cupy_library.stream():
-        for rows, dtype in ((5, "float32"), (9001, "float16")):
-            compare(comm, cupy_library, rows, dtype)
-    assert hpcdl.runtime.device.ipc.works(comm)
 
 
 @pytest.mark.ranks(3)

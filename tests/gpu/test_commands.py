@@ -4,6 +4,7 @@ import inspect
 import json
 import re
 import sys
+from collections import defaultdict
 from types import SimpleNamespace
 
 import numpy as np
@@ -23,8 +24,8 @@ from hpcdl.cli.doctor.routes import about_routes
 from hpcdl.collectives import ScheduleError
 from hpcdl.comm.channel import channel
 from hpcdl.comm.cuda import mpi_reads_devices
-from hpcdl.runtime.device import ipc
-from hpcdl.runtime.device.ipc_lane import IpcLink
+from hpcdl.runtime.gpu.ipc import setup as ipc_setup
+from hpcdl.runtime.gpu.ipc.transport import IpcTransport
 from hpcdl.tuning import table as tuning
 
 QUICK = ("--min", "4100", "--max", "4100", "--time", "0.001s")
@@ -58,11 +59,11 @@ def test_bench_checks_and_times_all_on_the_ranks_own_gpu(comm, bench, library, w
     }
     assert header["gpu"].startswith("2 x ") and ("EMULATED" in header["gpu"]) == bool(emulators.cupy)
     assert header["auto"].startswith("by NCCL 2.") == (settings.NCCL is not False)
-    assert header["path"].startswith("device pointers" if aware else "staged")
+    assert header["path"].startswith("by NCCL" if settings.NCCL else "CUDA IPC inside a node; else ")
     assert all(row["ratio"] for row in rows.values())
     by_mpi = "device pointers" if aware else "staged"
-    by_auto = by_mpi if settings.NCCL is False else "NCCL"
-    by_name = "NCCL" if settings.NCCL else by_mpi
+    by_auto = "staged" if settings.NCCL is False else "NCCL"  # the array is short
+    by_name = "NCCL" if settings.NCCL else "staged"
     assert [rows[name]["route"] for name in ("ring", "auto", "native")] == [by_name, by_auto, by_mpi]
     assert {(row["array"], row["emulated"]) for row in rows.values()} == {(name_of(library), bool(emulators.cupy))}
     assert has_baseline or "--algorithms nccl: " in bench(name_of(library), "--algorithms", "ring,nccl", status=2)
@@ -104,9 +105,9 @@ def test_the_gpu_is_idle_whenever_the_clock_is_read(bench, gpu, torchdevice, tor
 
 
 def test_the_header_names_ipc_only_where_it_is_used(bench, cupy_library, monkeypatch):
-    for setting in (True, None):
+    for setting in (None, False):
         monkeypatch.setattr(settings, "CUDA_IPC", setting)
-        assert ("CUDA IPC" in bench("cupy", "--algorithms", "ring")[0]["path"]) == bool(setting)
+        assert ("CUDA IPC" in bench("cupy", "--algorithms", "ring")[0]["path"]) == (setting is None)
 
 
 def changed(monkeypatch, **fields):
@@ -260,7 +261,7 @@ def test_every_route_is_checked_and_timed_beside_nccl(comm, command, gpu, cupy_l
     absent = set() if mpi_reads_devices() else {"device pointers"}
     assert titles[4:] == ["staged", "device pointers", "CUDA IPC", "NCCL", 'algorithm="nccl"', "NCCL alone"]
     assert [*rows] == [(ranks, name) for ranks in ("2 of a node", "2 nodes", "all 3") for name in ("cupy", "torch")]
-    assert rows["2 of a node", "cupy"] == absent and rows["all 3", "torch"] == absent | {"CUDA IPC"}
+    assert rows["2 of a node", "cupy"] == rows["all 3", "torch"] == absent
 
 
 @pytest.mark.ranks(3)
@@ -288,7 +289,7 @@ def test_a_users_function_is_proved_at_the_length_of_a_device_array(comm, cupy):
 
 def test_a_route_that_gives_wrong_sums_is_named(comm, command, gpu, with_nccl, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", None)
-    monkeypatch.setattr("hpcdl.runtime.device.nccl_launch.Launches.launch", lambda *_: None)
+    monkeypatch.setattr("hpcdl.runtime.gpu.nccl.transport.Launches.launch", lambda *_: None)
     done = command("bench", "--routes", "--buffers", "torch", *QUICK, "--iterations", "1")
     assert done.returncode == 1 and done.stdout.count("WRONG") == 2 and "auto@torch (NCCL, 2 of a node)" in done.stderr
     assert "leave out" in command("bench", "--routes", "--buffers", "private").stderr
@@ -306,9 +307,9 @@ def test_the_doctor_sends_between_the_ranks_on_each_route(comm, gpu, with_nccl, 
     assert [level for level, _ in found] == (["ok", "ok", "note", "ok"] if mpi_reads_devices() else ["ok", "ok"])
     assert "travel by NCCL 2." in found[-1][1]
     assert "The arrays travel by NCCL 2." in hpcdl.explain(1 << 20, comm, kind="device").why
-    monkeypatch.setattr("hpcdl.runtime.device.nccl_launch.Launches.launch", lambda *_: None)
+    monkeypatch.setattr("hpcdl.runtime.gpu.nccl.transport.Launches.launch", lambda *_: None)
     assert findings()[0] == ("error", "a sum of torch arrays on all ranks by NCCL is wrong")
-    monkeypatch.setattr("hpcdl.runtime.device.nccl_setup.outcomes", {})
+    monkeypatch.setattr("hpcdl.runtime.gpu.nccl.setup.outcomes", {})
     monkeypatch.setitem(sys.modules, "nccl.bindings.nccl", None)
     assert findings()[0] == ("warning", "nccl4py is not installed: pip install 'hpcdl[nccl]'")
     monkeypatch.setattr(settings, "NCCL_REQUIRED", True)
@@ -328,7 +329,7 @@ def test_bench_times_an_odd_length_too(command, gpu):
 def test_tune_times_the_schedules_on_the_route_of_auto(command, gpu, with_nccl, folder, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", None)
     monkeypatch.setattr(tune, "fit_links", lambda *_: {})
-    monkeypatch.setattr("hpcdl.runtime.device.by_mpi.MpiTransfer.run", None)
+    monkeypatch.setattr("hpcdl.runtime.gpu.mpi.MpiTransport.run", None)
     done = command("tune", *QUICK, "--buffers", "torch", "--output", folder / "table.json")
     assert done.returncode == 0 and "messages: NCCL" in done.stdout, done.stderr
 
@@ -338,10 +339,12 @@ def tuned(comm, command, folder, by_mpi, monkeypatch):
     """Runs hpcdl tune, in which IPC takes `ipc_s` seconds, messages one, and one algorithm on each path less."""
     compete, file = tune.compete_on_device, folder / "table.json"
     monkeypatch.setattr(tune, "fit_links", lambda *_: {})
+    monkeypatch.setattr(settings, "CUDA_IPC", None)
+    monkeypatch.setattr("hpcdl.runtime.gpu.short.SHORT_BYTES", 4000)
 
     def run(*words, ipc_s=1.0, status=0):
         def timed(comm, asked, nbytes, gpu):
-            by_ipc = ipc.offer(channel(comm), gpu.device) is not None
+            by_ipc = channel(comm).ipc_switch
             rows = compete(comm, asked._replace(algorithms=["tree", "direct"], iterations=(1, 1)), nbytes, gpu)
             for row in rows:
                 best = row["algorithm"] == ("direct" if by_ipc else "tree")
@@ -363,28 +366,29 @@ def test_programs_go_by_what_tune_has_measured(comm, cupy, tuned, monkeypatch, i
     assert tuned("--buffers", "private")[0].ipc[2,].verdict == verdict
     monkeypatch.setattr(settings, "TUNING", str(file))
     program = comm.Dup()
-    assert (hpcdl.allreduce(cupy.ones(1025, "float32"), program).get() == 2).all()
+    with hpcdl.plan_allreduce(cupy.ones(100_003, "float32"), program) as plan:
+        assert (plan().get() == 2).all()
     explanation = hpcdl.explain(4100, program, kind="device")
-    assert (ipc.works(program), explanation.chosen) == (verdict == "faster", algorithm)
+    assert (plan.route == "CUDA IPC", explanation.chosen) == (verdict == "faster", algorithm)
     assert tuning.VERDICTS[verdict] in explanation.why
     program.Free()
 
 
 def test_ipc_that_is_fast_and_wrong_stays_off(comm, cupy_library, tuned, monkeypatch):
-    drain = IpcLink.drain
-    monkeypatch.setattr(IpcLink, "drain", lambda *given: drain(*given[:3], min(given[3], ipc.PATTERN_BYTES)))
+    monkeypatch.setattr(IpcTransport, "run", lambda *_: ())
     table, _ = tuned("--buffers", "cupy", ipc_s=0.1, status=1)
     assert table.ipc[2,].verdict == "broken" and table.rules[0].sizes == [(0, "tree")]
 
 
 def test_ipc_that_fails_its_check_stays_off(comm, cupy_library, fakecuda, tuned, monkeypatch):
     monkeypatch.setattr(channel(MPI.COMM_WORLD), "ipc", None)
+    monkeypatch.setattr("hpcdl.runtime.gpu.ipc.setup._shared", defaultdict(ipc_setup._Shared))
     with fakecuda.broken_ipc("open" if comm.rank else ""):
         assert tuned("--buffers", "cupy", ipc_s=0.1)[0].ipc[2,].verdict == "broken"
 
 
 def test_without_ipc_the_table_keeps_the_old_format(library, tuned, monkeypatch):
-    monkeypatch.setattr(settings, "CUDA_IPC", False if library.name == "cupy" else None)
+    monkeypatch.setattr(settings, "CUDA_IPC", False)
     table, file = tuned("--buffers", name_of(library))
     assert [rule.kind for rule in table.rules] == ["device"] and "hpcdl-tuning-1" in file.read_text()
 

@@ -10,14 +10,25 @@ from limits import HANG_S
 
 import hpcdl
 from hpcdl.arrays.cupy import CupyMemory
-from hpcdl.runtime.device import nccl_setup
+from hpcdl.runtime.gpu.nccl import setup as nccl_setup
 from hpcdl.testing.launch import run_ranks
 
 PROGRAM = str(Path(__file__).parents[1] / "support/gpu_faults.py")
 FORMS = ("first", "blocking", "strided", "non-blocking", "stream-ordered", "plan", "new plan", "counts", "ddp")
 CUDA_FAULTS = ("lasting", "passing", "device memory", "pinned memory")
 NCCL_FAULTS = ("nccl passing", "nccl asynchronous")
-ROUTES = ("nccl", "nccl between nodes", "nccl's own", "staged", "short", "native", "pointers", "ipc")
+ROUTES = (
+    "nccl",
+    "nccl between nodes",
+    "nccl's own",
+    "staged",
+    "short",
+    "shortcut",
+    "native",
+    "pointers",
+    "ipc",
+    "ipc shortcut",
+)
 
 
 def sweep(library, route, stride, sweeps):
@@ -35,7 +46,10 @@ def sweep(library, route, stride, sweeps):
 
 SAMPLES = {
     "cupy": [("ipc", 8, ["first:lasting"]), ("nccl", 4, ["plan:lasting", "stream-ordered:nccl passing"])],
-    "cuda": [("staged", 9, ["non-blocking:lasting", "blocking:device memory"])],
+    "cuda": [
+        ("staged", 9, ["non-blocking:lasting", "blocking:device memory"]),
+        ("ipc shortcut", 3, ["blocking:passing"]),
+    ],
 }
 
 
@@ -47,11 +61,17 @@ def forms_of(route, fault):
     forms = [*FORMS]
     if route == "nccl between nodes":
         forms = ["first", "blocking"]  # it differs in its set-up, which times NCCL
+    if route == "shortcut":  # which only blocking calls take. It allocates no GPU memory
+        return ["blocking"] if fault in ("lasting", "passing", "pinned memory") else []
+    if route == "ipc shortcut":
+        return ["blocking", "stream-ordered"] if fault in ("lasting", "passing") else []
     if route == "nccl's own":
         forms.remove("first")  # a failed set-up is refused by name, as test_nccl.py shows
     if fault == "pinned memory":  # each case is a first call
         return [form for form in forms if form != "first"] if route in ("staged", "short", "nccl between nodes") else []
     if fault == "device memory" and "nccl" in route:  # its calls share their scratch
+        return [form for form in forms if form in ("first", *ALWAYS_ALLOCATE)]
+    if fault == "device memory" and route == "ipc":  # its slots stand in for the scratch
         return [form for form in forms if form in ("first", *ALWAYS_ALLOCATE)]
     if fault == "device memory":  # a plan has its scratch, and the host adds short arrays
         return [*ALWAYS_ALLOCATE] if route in ("short", "native") else [form for form in forms if form != "plan"]
@@ -78,8 +98,6 @@ def test_every_call_can_fail(library, emulator, part):
 
 
 def sweep_every_call(library, route, fault):
-    if route == "ipc" and library.name != "cupy":
-        pytest.skip("CUDA IPC needs CuPy")
     forms = [form for form in forms_of(route, fault) if form != "ddp" or library.name != "cupy"]
     raised = sweep(library, route, 1, [f"{form}:{fault}" for form in forms])
     assert any(raised.values()) or fault == "pinned memory"  # without which calls only get slower
@@ -112,19 +130,34 @@ def test_every_call_of_a_send_or_receive_can_fail(library, emulator, route, stri
     assert raised.pop("messages:pinned memory", 0) == 0 and all(raised.values())
 
 
+def test_a_rank_whose_gpu_has_failed_does_not_wait_for_ever_to_say_so(comm, cupy_library, fakecuda, monkeypatch):
+    """The other rank may be waiting for the kernels of a stream-ordered call, which will never run."""
+    monkeypatch.setattr("hpcdl.comm.agreement.FAILED_GPU_S", 0.01)
+    own, x = comm.Dup(), cupy_library.ones(5)
+    hpcdl.allreduce(x, own)
+    if comm.rank == 1:
+        fakecuda.faults().arm("lasting", 1)
+        try:
+            with pytest.raises(RuntimeError, match="illegal memory access"):
+                hpcdl.allreduce(x, own)
+        finally:
+            fakecuda.faults().clear()
+    comm.Barrier()
+
+
 FAILS_BEFORE_MPI_ALLREDUCE = """
 import cupy, fakecuda, hpcdl
-from hpcdl.runtime.device.call import DeviceCall
+from hpcdl.runtime.gpu.native import NativeTransport
 from mpi4py import MPI
 
-download = DeviceCall._then_download
+download = NativeTransport._download
 
 def fail_and_download(*arguments):
     if MPI.COMM_WORLD.rank == 1:
         fakecuda.faults().arm("lasting", 1)
     return download(*arguments)
 
-DeviceCall._then_download = fail_and_download
+NativeTransport._download = fail_and_download
 hpcdl.allreduce(cupy.ones(9, "float32"), algorithm="native")
 print("the call has returned")
 """

@@ -71,7 +71,7 @@ def test_the_example_runs_with_either_library_alone(cupy, gpu, ranks, hidden):
 def test_selftest_waits_for_nccls_time_limit_and_names_it(cupy, nccl):
     """A case's limit is shorter than NCCL's, as by default."""
     env = DEFAULT_ROUTE | {"FAKENCCL_BROKEN": "silent", "HPCDL_NCCL_SECONDS": "1"}
-    limit = "from hpcdl.cli import selftest; from hpcdl.runtime.device import nccl_setup as setup; "
+    limit = "from hpcdl.cli import selftest; from hpcdl.runtime.gpu.nccl import setup; "
     limit += "selftest.CaseTimer.start = lambda _: print('outcomes when the clock starts:', len(setup.outcomes))"
     program = f"{limit}; import sys; from hpcdl.cli.main import main; sys.exit(main(sys.argv[1:]))"
     words = "selftest", "--only", "cupy,auto,float32,sum,allreduce"

@@ -14,15 +14,14 @@ from cases import call
 
 import hpcdl
 from hpcdl import settings
-from hpcdl.arrays import cupy_kernel
-from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.host import TYPES
-from hpcdl.arrays.vector import CUPY, UserArray, check_op
+from hpcdl.arrays.vector import UserArray, check_op
 from hpcdl.cli.selftest.cases import read
 from hpcdl.comm import agreement, start_and_wait
 from hpcdl.comm.channel import channel
-from hpcdl.runtime.compile import messages, rounds
-from hpcdl.runtime.device import on_host
+from hpcdl.runtime.compile import launches, messages, rounds, slots
+from hpcdl.runtime.gpu import driver, kernels, short
+from hpcdl.runtime.gpu.nccl import library as binding
 from hpcdl.runtime.native import OPS
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*staged through host memory")
@@ -82,12 +81,12 @@ def allocations_after_the_check(library, comm):
         yield found
 
 
-def is_defined(library, op, dtype):
+def is_defined(op, dtype):
     try:
         check_op(op, dtype)
     except TypeError:
         return False
-    return library.name == "cupy" or dtype not in ("uint16", "uint32", "uint64")
+    return True
 
 
 def loop_over_ranks(terms, op):
@@ -106,14 +105,12 @@ def loop_over_ranks(terms, op):
 @pytest.mark.exhaustive(only=["cupy", "nccl"])
 def test_nothing_is_allocated_after_the_check(comm, library, route, monkeypatch, extent):
     """Every algorithm meets every collective. "all" has every type with every operation; each compiles a kernel."""
-    if route == "ipc" and library.name != "cupy":
-        pytest.skip("CUDA IPC is for CuPy")
-    monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
+    monkeypatch.setattr(short, "SHORT_BYTES", -1)
     hpcdl.allreduce(library.ones(9), comm)  # the set-up allocates, and agrees on a failure
     generator = random.Random(0)
     arithmetic = [("mean", "float32"), ("mean", "bfloat16"), ("max", "float32"), ("lxor", "int32")]
     if extent == "all":
-        arithmetic = [pair for pair in product(OPS, TYPES) if is_defined(library, *pair)]
+        arithmetic = [pair for pair in product(OPS, TYPES) if is_defined(*pair)]
     calls = [("allreduce", "radix")]
     for name in ("allreduce", "reduce_scatter", "reduce", "scan"):
         calls += [(name, algorithm) for algorithm in ("auto", *hpcdl.collectives.names(comm.size, name))]
@@ -154,27 +151,25 @@ def test_unaligned_arrays_and_an_out_on_another_gpu_allocate_nothing_after_the_c
 def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_moves(
     comm, cupy, transport, monkeypatch, form
 ):
-    from cupy.cuda import compiler
-
-    # A source of its own, so that no other test has loaded this kernel.
     dtype, op = "int16", "bor"
-    monkeypatch.setitem(cupy_kernel._EXPRESSIONS, op, f"total | term /* {form} {settings.NCCL} */")
-    monkeypatch.setattr("hpcdl.arrays.cupy.reduction_kernel", cache(cupy_kernel.reduction_kernel.__wrapped__))
-    monkeypatch.setattr("hpcdl.runtime.device.kernels._loaded", set())
-    channel(comm).clear_plan_cache()
-    monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
+    monkeypatch.setattr(kernels, "_loaded", cache(kernels.Kernel))  # so that no other test has loaded this kernel
+    monkeypatch.setattr(short, "SHORT_BYTES", -1)
     # The same moves with another op, whose kernel must not count as this one.
     call("allreduce", form, cupy.ones((40, 3), dtype)[:, :2], comm, op="max", algorithm="ring")
-    values, load, loaded_after = np.full((40, 3), 1 << comm.rank, dtype), compiler._compile_module_with_cache, []
+    values, load, loaded_after = np.full((40, 3), 1 << comm.rank, dtype), driver.Driver.load_kernel, []
     x = cupy.asarray(values)[:, :2]
     with monkeypatch.context() as patch:
         if comm.rank == 1:
-            patch.setattr(compiler, "_compile_module_with_cache", Mock(side_effect=RuntimeError("out of memory")))
+            patch.setattr(driver.Driver, "load_kernel", Mock(side_effect=RuntimeError("out of memory")))
         with pytest.raises(hpcdl.UnsupportedArrayError, match="out of memory"):
             call("allreduce", form, x, comm, op=op, algorithm="ring")
     before = channel(comm).last_number
-    spy = Mock(side_effect=lambda *a, **k: loaded_after.append(channel(comm).last_number - before) or load(*a, **k))
-    monkeypatch.setattr(compiler, "_compile_module_with_cache", spy)
+
+    def note_and_load(*arguments):
+        loaded_after.append(channel(comm).last_number - before)
+        return load(*arguments)
+
+    monkeypatch.setattr(driver.Driver, "load_kernel", note_and_load)
     call("allreduce", form, x, comm, op=op, algorithm="ring")
     assert not any(loaded_after) and (loaded_after or comm.rank == 0)
     assert x.base.get().tolist() == [[3, 3, 1 << comm.rank]] * 40
@@ -185,22 +180,25 @@ def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_m
 
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize(
-    ("algorithm", "by_nccl", "kernels"),
-    [("ring", False, 6), ("halving", False, 6), ("binary_blocks", False, 6), ("auto", False, 2), ("auto", True, 1)],
+    ("algorithm", "by", "count"),
+    [
+        *(("ring", "mpi", 6), ("halving", "mpi", 6), ("binary_blocks", "mpi", 6), ("auto", "mpi", 2)),
+        *(("auto", "nccl", 1), ("ring", "ipc", 7), ("halving", "ipc", 5), ("auto", "ipc", 3)),
+    ],
 )
 @pytest.mark.thorough
-@pytest.mark.exhaustive(only="ring-False-6")
-def test_each_addition_is_one_kernel(comm, cupy, fakecuda, take_route, monkeypatch, algorithm, by_nccl, kernels):
-    """The messages are scaled: 400 KiB stand for 25 MiB."""
-    take_route("nccl" if by_nccl else "mpi")
+@pytest.mark.exhaustive(only=["ring-mpi-6", "ring-ipc-7", "auto-ipc-3"])
+def test_each_addition_is_one_kernel(comm, cupy, fakecuda, take_route, monkeypatch, algorithm, by, count):
+    """The messages are scaled: 400 KiB stand for 25 MiB. By CUDA IPC there is one before each round, and one after."""
+    take_route(by)
     monkeypatch.setattr(messages, "MESSAGE_BYTES", 64 << 10)
     x = cupy.ones(100 << 10, "float32")
-    hpcdl.allreduce(x, comm, algorithm=algorithm, op="mean")  # which loads that kernel by a launch
+    hpcdl.allreduce(x, comm, algorithm=algorithm, op="mean")  # which connects
     with hpcdl.plan_allreduce(x, comm, algorithm=algorithm) as plan:
         for run in (plan, lambda: hpcdl.allreduce(x, comm, algorithm=algorithm, op="mean")):
             before = fakecuda.counts()
             run()
-            assert fakecuda.counts(before)["kernels"] == kernels
+            assert fakecuda.counts(before)["kernels"] == count
     assert (read(x) == 4).all()
 
 
@@ -237,7 +235,7 @@ def calls_before_the_first_launch(run, x, monkeypatch):
         patch.setattr(agreement._Requests, "Test", patient(agreement._Requests.Test))
         patch.setattr(start_and_wait.Queued, "Wait", patient(start_and_wait.Queued.Test))
         # A call that the progress thread has taken over is polled in a loop, which would count the peers' delay.
-        patch.setattr("hpcdl.runtime.device.nccl_order.Ticket.is_neglected", lambda *_: False)
+        patch.setattr("hpcdl.runtime.gpu.order.Ticket.is_neglected", lambda *_: False)
         sys.setprofile(profile)
         try:
             run()
@@ -276,9 +274,8 @@ def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", pytest.param("float16", marks=pytest.mark.exhaustive)])
 @pytest.mark.exhaustive(only=["bfloat16-np4", "float32-np2"])
 def test_a_sum_by_auto_depends_on_neither_length_nor_place(comm, library, route, monkeypatch, dtype):
-    if route == "ipc" and library.name != "cupy":
-        pytest.skip("CUDA IPC is for CuPy")
     monkeypatch.setattr(rounds, "STRIPE_BYTES", 100_000)
+    monkeypatch.setattr(slots, "ROUND_BYTES", 20_000)
     monkeypatch.setattr(messages, "MESSAGE_BYTES", 8192)
     generator = random.Random(dtype)
     terms = [np.random.default_rng(rank).standard_normal(80_000).astype(numpy_type(dtype)) for rank in range(comm.size)]
@@ -293,17 +290,9 @@ def test_a_sum_by_auto_depends_on_neither_length_nor_place(comm, library, route,
 
 
 @pytest.mark.ranks(3)
-def test_cupys_maximum_has_the_hosts_zeros_and_nans(comm, cupy, take_route):
-    take_route("nccl")
-    values = np.array([each[comm.rank] for each in product((0.0, -0.0, -1.0, np.nan), repeat=3)], "float32")
-    found, right = hpcdl.allreduce(cupy.asarray(values), comm, op="max").get(), hpcdl.allreduce(values, comm, op="max")
-    assert np.array_equal(found, right, equal_nan=True) and np.array_equal(np.signbit(found), np.signbit(right))
-
-
-@pytest.mark.ranks(3)
-def test_more_terms_than_a_kernel_takes_are_added_in_the_same_order(comm, cupy, take_route, monkeypatch):
-    take_route("nccl")
-    monkeypatch.setattr(CUPY, "fused_terms", 2)
+def test_more_terms_than_a_kernel_takes_are_added_in_the_same_order(comm, cupy, route, monkeypatch):
+    monkeypatch.setattr(short, "SHORT_BYTES", -1)
+    monkeypatch.setattr(launches, "MAX_TERMS", 2)
     for dtype in ("float32", "float16"):
         terms = [np.random.default_rng(rank).standard_normal(999).astype(dtype) for rank in range(3)]
         x = hpcdl.allreduce(cupy.asarray(terms[comm.rank]), comm, op="mean")
@@ -324,13 +313,36 @@ def test_cupys_bfloat16_is_rounded_once_and_moved_whole(comm, cupy, transport):
         assert hpcdl.allgatherv(cupy.asarray(terms[comm.rank]), comm).get().tobytes() == np.stack(terms).tobytes()
 
 
-@pytest.mark.parametrize("dtype", ["float32", "complex64"])
-def test_cupys_arithmetic_has_the_hosts_bits_also_for_subnormal_numbers(comm, cupy, take_route, dtype):
-    """Only a real GPU could flush them. The emulator checks the formulas, and make test-nvrtc the instructions."""
-    take_route("nccl")
-    values = np.random.default_rng(comm.rank).normal(size=200) * np.repeat([1e-40, 1e-20, 1, 1e-42], 50)
-    x = values.astype("float32").view(dtype)
-    for op in ("mean", "prod", *["max"] * (dtype == "float32")):
-        right = hpcdl.allreduce(x.copy(), comm, op=op, algorithm="doubling")
-        found = hpcdl.allreduce(cupy.asarray(x), comm, op=op, algorithm="doubling")
-        assert read(found).tobytes() == right.tobytes(), op
+def special_numbers(dtype, rank):
+    """Return seeded numbers of every magnitude, and first each triple of zeros, infinities and NaNs."""
+    generator = np.random.default_rng(rank)
+    if dtype == "bool" or "int" in dtype:
+        values = generator.integers(0, 256, 5000 * np.dtype(dtype).itemsize, "uint8")
+        return values < 128 if dtype == "bool" else values.view(dtype) * generator.integers(0, 4, 5000).astype(dtype)
+    real = numpy_type({"complex64": "float32", "complex128": "float64"}.get(dtype, dtype))
+    tiny = {"float16": 1e-6, "float64": 1e-310, "complex128": 1e-310}.get(dtype, 1e-39)
+    values = generator.normal(size=5000) * generator.choice([tiny, tiny**0.5, 1, 300], 5000)
+    corners = [each[rank] for each in product((0.0, -0.0, -1.0, np.nan, -np.nan, np.inf, -np.inf), repeat=3)]
+    return np.concatenate([corners, [1], values]).astype(real).view(numpy_type(dtype))
+
+
+SAMPLE = [("mean", "float32"), ("max", "float32"), ("prod", "complex64"), ("mean", "bfloat16"), ("sum", "uint16")]
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("extent", ["sample", pytest.param("all", marks=pytest.mark.exhaustive)])
+def test_the_kernel_has_the_hosts_bits_for_each_type_and_reduction(comm, library, take_route, extent):
+    """Only a real GPU could flush subnormal numbers or fuse operations. make test-nvrtc checks the instructions."""
+    take_route("ipc")
+    torch = pytest.importorskip("torch")  # for bfloat16 on the host
+    for op, dtype in SAMPLE if extent == "sample" else [pair for pair in product(OPS, TYPES) if is_defined(*pair)]:
+        for algorithm, start in (("auto", 0), ("ring", 1)):  # the second is not aligned
+            values = special_numbers(dtype, comm.rank)
+            x = on_gpu(library, values)[start:]
+            on_host = values[start:]
+            if dtype == "bfloat16":
+                on_host = torch.from_numpy(on_host.view("int16")).view(torch.bfloat16)
+            hpcdl.allreduce(on_host, comm, op=op, algorithm=algorithm)
+            hpcdl.allreduce(x, comm, op=op, algorithm=algorithm)
+            found = x.get() if library.name == "cupy" else x.view(torch.uint8).cpu().numpy()
+            assert found.tobytes() == values[start:].tobytes(), (op, dtype, algorithm)

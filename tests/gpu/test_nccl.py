@@ -20,7 +20,6 @@ from pretended import on_nodes
 
 import hpcdl
 from hpcdl import settings
-from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.cli.selftest.cases import put, read
@@ -29,14 +28,21 @@ from hpcdl.comm.channel import channel
 from hpcdl.diagnostics import record
 from hpcdl.diagnostics.trace import Tracer
 from hpcdl.runtime.compile import rounds
-from hpcdl.runtime.device import nccl_setup, nccl_speed, nccl_watch, routes
+from hpcdl.runtime.compile.signature import Preferred
+from hpcdl.runtime.gpu import report
+from hpcdl.runtime.gpu.nccl import library as binding
+from hpcdl.runtime.gpu.nccl import setup as nccl_setup
+from hpcdl.runtime.gpu.nccl import speed as nccl_speed
+from hpcdl.runtime.gpu.nccl import watch as nccl_watch
+from hpcdl.runtime.gpu.offer import switched
 
 N = 10_007
 
 
 @pytest.fixture(autouse=True)
-def _by_default(monkeypatch):
+def _by_default(monkeypatch, general_path):
     monkeypatch.setattr(settings, "NCCL", None)
+    monkeypatch.setattr(settings, "CUDA_IPC", False)
 
 
 @pytest.fixture
@@ -96,7 +102,7 @@ def calls_of(run, monkeypatch):
         patch.setattr(agreement._Requests, "Test", patient)
         patch.setattr(start_and_wait.Message, "Wait", wait)
         # A call that the progress thread has taken over is polled in a loop, which would count the peers' delay.
-        patch.setattr("hpcdl.runtime.device.nccl_order.Ticket.is_neglected", lambda *_: False)
+        patch.setattr("hpcdl.runtime.gpu.order.Ticket.is_neglected", lambda *_: False)
         sys.setprofile(profile)
         try:
             run()
@@ -138,7 +144,7 @@ def test_plans_share_their_scratch_and_communicators_their_connection(comm, libr
     arrays = [array_of(library, np.arange(N) * number) for number in range(3)]
     plans = [hpcdl.plan_allreduce(x, own) for x, own in zip(arrays, (comm, comm, other), strict=True)]
     assert nccl.counts(before)["communicators"] == 1
-    assert len(hpcdl.runtime.device.nccl_launch._scratch) <= 2  # CuPy's and torch's
+    assert len(hpcdl.runtime.gpu.nccl.transport._scratch) <= 2  # CuPy's and torch's
     hpcdl.waitall([plan.start() for plan in plans])
     assert all((read(x) == np.arange(N) * number * comm.size).all() for number, x in enumerate(arrays))
     other.Free()
@@ -162,7 +168,7 @@ def test_the_bits_are_the_hosts_on_every_route(comm, library, with_nccl, monkeyp
                     patch.setattr(channel(own), "position", without_memory)
                     host = hpcdl.allreduce(values.astype("float32").astype(dtype), own, op="mean", algorithm=algorithm)
                 for on in (True, False):
-                    with routes.switched(own, on):
+                    with switched(own, nccl=on, ipc=False):
                         x = of_type(library, array_of(library, values), dtype)
                         hpcdl.allreduce(x, own, op="mean", algorithm=algorithm)
                     assert (last_route() == "NCCL") == on
@@ -178,7 +184,7 @@ def test_long_arrays_travel_aligned_wherever_they_start(comm, library, with_nccl
     for name, dtype, skipped in [*cases, ("allreduce", "float16", 0), ("allreduce", "float32", 1)]:
         host = values(3 * N + (name != "alltoall") + skipped, dtype)
         x = of_type(library, array_of(library, host), dtype)[skipped:]
-        with routes.switched(comm, False):
+        with switched(comm, nccl=False, ipc=False):
             right = read(call(name, "plain", x * 1, comm))
         before = emulators.nccl and emulators.nccl.counts()
         assert read(call(name, "plain", x, comm)).tobytes() == right.tobytes() and last_route() == "NCCL", (name, dtype)
@@ -265,10 +271,10 @@ def test_auto_takes_nccl_and_a_named_schedule_only_if_told(comm, library, with_n
         before = emulators.nccl and emulators.nccl.counts()
         x = hpcdl.allreduce(library.ones(N), comm, algorithm=algorithm)
         assert not before or (last_route() == "NCCL") == bool(emulators.nccl.counts(before)["groups"])
-        assert (last_route() == "NCCL") == routes.describe(comm, device_of(x), algorithm).startswith("by NCCL 2.")
+        assert (last_route() == "NCCL") == report.describe(comm, device_of(x), algorithm).startswith("by NCCL 2.")
         return last_route() == "NCCL"
 
-    names = ("auto", routes.Preferred("direct"), "ring", "halving", "binary_blocks", "native")
+    names = ("auto", Preferred("direct"), "ring", "halving", "binary_blocks", "native")
     for setting, taken in ((None, 2), (True, 5), (False, 0)):
         monkeypatch.setattr(settings, "NCCL", setting)
         assert [by_nccl(name) for name in names] == [number < taken for number in range(6)]
@@ -289,7 +295,7 @@ def test_ranks_that_differ_in_the_variable_use_mpi(comm, library, with_nccl, mon
         ("silent", "did not answer within 1 s"),
         ("mute", "did not answer within 1 s"),
         ("wrong", "a test pattern arrived changed through NCCL (on rank 1)"),
-        ("shared", "several ranks share a GPU"),
+        ("shared", "with NCCL 2.30 or newer set NCCL_MULTI_RANK_GPU_ENABLE=1"),
         ("hidden", "add --gpu-bind=none to --gpus-per-task (on rank 1)"),
         ("old", "nccl4py 0.3.1 is too old: pip install 'hpcdl[nccl]' (on rank 1)"),
     ],
@@ -315,7 +321,7 @@ def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatc
             assert time.monotonic() < deadline, f"kernels and spinning threads of the set-up are left: {left}"
             time.sleep(0.01)
     assert len(lines) == 1 and said in lines[0] and "\n" not in lines[0], lines
-    assert said in str(refused.value) and said in routes.describe(comm)
+    assert said in str(refused.value) and said in report.describe(comm)
 
     monkeypatch.setattr(settings, "NCCL_S", HANG_S)
     nccl_setup.outcomes.clear()
@@ -438,7 +444,7 @@ def test_a_slow_nccl_between_nodes_is_named_and_avoided(comm, gpu, nccl, fresh, 
         for form, each in (("plain", own), ("plan", own), ("i", own.Dup())):
             found = call("allreduce", form, values.to(gpu), each)
             assert (last_route() != "NCCL") == is_avoided
-        assert setting or ("network plugin" in routes.describe(own)) == is_avoided
+        assert setting or ("network plugin" in report.describe(own)) == is_avoided
         assert hpcdl.allreduce(values.to(gpu), own, algorithm="nccl").equal(found) and last_route() == "NCCL"
     assert len(lines) == (slowdown > 1) and all("aws-ofi-nccl" in line for line in lines), lines
     assert all(("by MPI instead" in line) == is_avoided for line in lines)
@@ -544,9 +550,10 @@ def test_a_call_whose_kernels_an_abort_has_ended_raises(comm, library, nccl, fre
 def test_a_launch_does_not_use_a_communicator_that_was_freed_meanwhile(comm, library, with_nccl, fresh, monkeypatch):
     own = comm.Dup()
     hpcdl.allreduce(library.ones(N), own)
-    communicator, ticket = channel(own).nccl.outcome.communicator, hpcdl.runtime.device.call.Ticket
+    communicator, ticket = channel(own).nccl.outcome.communicator, hpcdl.runtime.gpu.nccl.transport.Ticket
     monkeypatch.setattr(
-        "hpcdl.runtime.device.call.Ticket", lambda *given, **named: communicator.free() or ticket(*given, **named)
+        "hpcdl.runtime.gpu.nccl.transport.Ticket",
+        lambda *given, **named: communicator.free() or ticket(*given, **named),
     )
     # Otherwise the faster rank's error could be raised instead.
     monkeypatch.setattr(channel(own), "check_errors", lambda: None)

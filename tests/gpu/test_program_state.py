@@ -15,7 +15,7 @@ import hpcdl
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import Handoff, stream_ordered
 from hpcdl.cli.selftest.cases import read
-from hpcdl.runtime.device import on_host
+from hpcdl.runtime.gpu import short
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*staged through host memory")
 N = 1000
@@ -216,7 +216,7 @@ def route(request, library, take_route, monkeypatch):
         pytest.skip("CUDA IPC is for CuPy")
     take_route("staged" if request.param == "short" else request.param)
     if request.param != "short":
-        monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
+        monkeypatch.setattr(short, "SHORT_BYTES", 0)
 
 
 def problems_of(library, comm, choice, call, place):

@@ -17,10 +17,10 @@ from gpu_training import assert_same, network, numbers  # noqa: E402
 from training import make_run  # noqa: E402
 from training import train as train_until  # noqa: E402
 
-from hpcdl.arrays import nccl  # noqa: E402
 from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.cli.train import compare  # noqa: E402
 from hpcdl.compress import make  # noqa: E402
+from hpcdl.runtime.gpu.nccl import library as nccl  # noqa: E402
 from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
 from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
 from hpcdl.train.ranks.placement import moved  # noqa: E402
@@ -284,18 +284,18 @@ def test_compare_times_steps_to_the_end_of_their_kernels(train, gpu, torchdevice
 
 
 def test_the_header_names_the_route(train, with_nccl, emulators, monkeypatch):
-    monkeypatch.setattr("hpcdl.runtime.device.nccl_setup.outcomes", {})
+    monkeypatch.setattr("hpcdl.runtime.gpu.nccl.setup.outcomes", {})
     monkeypatch.setattr("hpcdl.settings.CUDA_AWARE", False)
     for setting, words, said in (
         (None, "", f"by NCCL {nccl.version()}"),
         (None, "--algorithm nccl", f"by NCCL {nccl.version()}"),
-        (None, "--algorithm ring", "staged through host memory (a named algorithm takes NCCL only with HPCDL_NCCL=1)"),
-        (False, "", "staged through host memory (HPCDL_NCCL=0)"),
+        (None, "--algorithm ring", "by CUDA IPC (a named algorithm takes NCCL only with HPCDL_NCCL=1)"),
+        (False, "", "by CUDA IPC (HPCDL_NCCL=0)"),
     ):
         monkeypatch.setattr("hpcdl.settings.NCCL", setting)
         before, done = emulators.nccl and emulators.nccl.counts(), train(f"--device cuda {words}")
         assert done.returncode == 0, done.stderr
-        assert printed(done.stdout)[0].endswith(f"collectives of GPU tensors {said}")
+        assert printed(done.stdout)[0].replace(" if its check at first use passes", "").endswith(f"tensors {said}")
         assert not before or bool(emulators.nccl.counts(before)["collectives"]) == ("nccl" in words)
     done = train("--device cpu --algorithm nccl")
     assert done.returncode == 2 and "nccl requires arrays on a GPU" in done.stderr

@@ -28,7 +28,7 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl import settings
-from hpcdl.arrays import ipc, pinned
+from hpcdl.arrays import pinned
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.cli.selftest.cases import put, read
@@ -37,8 +37,11 @@ from hpcdl.comm.progress import in_flight
 from hpcdl.comm.waits import counts_of
 from hpcdl.diagnostics import watch
 from hpcdl.runtime import message_buffer, native
-from hpcdl.runtime.compile import messages
-from hpcdl.runtime.device import ipc_lane, nccl_setup, nccl_speed, nccl_watch, on_host
+from hpcdl.runtime.compile import messages, slots
+from hpcdl.runtime.gpu import short, shortcut
+from hpcdl.runtime.gpu.nccl import setup as nccl_setup
+from hpcdl.runtime.gpu.nccl import speed as nccl_speed
+from hpcdl.runtime.gpu.nccl import watch as nccl_watch
 
 WORLD = MPI.COMM_WORLD
 LENGTH = 3000
@@ -50,9 +53,11 @@ ROUTES = {
     "nccl's own": ({"NCCL": True}, "nccl", "NCCL"),
     "staged": ({}, "ring", "staged"),
     "short": ({}, "doubling", "staged"),
+    "shortcut": ({}, "auto", "staged"),
     "native": ({}, "native", "staged"),
     "pointers": ({}, "ring", "device pointers"),
     "ipc": ({"CUDA_IPC": True}, "doubling", "CUDA IPC"),
+    "ipc shortcut": ({"CUDA_IPC": True}, "ring", "CUDA IPC"),
 }
 TEXTS = {"lasting": "illegal memory access", "nccl passing": "NCCL", "nccl asynchronous": "NCCL"}
 """What the error of the failing rank must say. For the other faults it is "out of memory"."""
@@ -357,8 +362,12 @@ class Sweep:
         if TEXTS.get(self._fault, "out of memory").lower() not in outcome.text.lower():
             problems.append(f"the error does not name the fault: {outcome}")
         is_own = outcome.error_class in ("CUDARuntimeError", "CUDADriverError", "AcceleratorError")
+        is_own |= outcome.error_class == "RuntimeError" and outcome.text.startswith("cu")  # of a call of the driver
         # A fault on the progress thread may come before the program's next call, which is then refused.
-        is_quoted = any(words in outcome.text for words in ("NCCL has failed", "The cause was AcceleratorError"))
+        is_quoted = any(
+            words in outcome.text
+            for words in ("NCCL has failed", "The cause was AcceleratorError", "The cause was RuntimeError('cu")
+        )
         if self._fault == "lasting" and not (is_own or is_quoted):
             problems.append(f"the error is not the library's: {outcome}")
         return problems
@@ -390,9 +399,12 @@ def scale_down(route, launcher):
     """Make short arrays take the paths of long ones, and shorten the times that a case would wait."""
     for name, value in ({"NCCL": False, "CUDA_IPC": False} | ROUTES[route][0]).items():
         setattr(settings, name, value)
-    on_host.SHORT_BYTES = 4 * 4 * LENGTH if route == "short" else 0
+    short.SHORT_BYTES = 4 * 4 * LENGTH if route in ("short", "shortcut") else 0
+    if "shortcut" not in route:
+        shortcut.find = lambda *_: None
     messages.MESSAGE_BYTES = 4096 if route in ("staged", "pointers") else 16384
-    pinned.SLAB_BYTES = ipc.SLOT_BYTES = ipc_lane.SLOT_BYTES = 64 << 10
+    pinned.SLAB_BYTES = 64 << 10
+    slots.ROUND_BYTES, slots.SLOT_BYTES = 4 << 10, 10 << 10
     nccl_setup.PATTERN_BYTES = nccl_speed.TIMED_BYTES = 4096
     nccl_speed.MUCH_SLOWER = float("inf")
     nccl_speed.LEAST_SAMPLES = 1

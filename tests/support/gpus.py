@@ -90,7 +90,7 @@ def is_rocm() -> bool:
 
 def why_no_nccl() -> str:
     """Return why hpcdl cannot load NCCL, or ""."""
-    from hpcdl.arrays import nccl
+    from hpcdl.runtime.gpu.nccl import library as nccl
 
     try:
         nccl.load()
@@ -103,18 +103,18 @@ class RouteLog:
     """The routes that have carried a test's GPU arrays, and those that it has named."""
 
     def __init__(self, monkeypatch: Any) -> None:
-        from hpcdl.runtime.device.call import DeviceCall
+        from hpcdl.runtime.gpu.call import GpuCall
 
         self.taken: set[str] = set()
         self.expected: set[str] = set()
-        prepare = DeviceCall.prepare
+        prepare = GpuCall.prepare
 
-        def prepare_and_note(call: Any) -> Iterator[Any]:
-            yield from prepare(call)
+        def prepare_and_note(call: Any, number: int, *, is_agreed: bool) -> Iterator[Any]:
+            yield from prepare(call, number, is_agreed=is_agreed)
             if call.route and call.native is None:  # a single rank has no route, and MPI_Allreduce is always MPI's
                 self.taken.add(call.route)
 
-        monkeypatch.setattr(DeviceCall, "prepare", prepare_and_note)
+        monkeypatch.setattr(GpuCall, "prepare", prepare_and_note)
 
     def check(self) -> None:
         """Fail if a route other than the expected ones has carried data, or if none has."""

@@ -2,6 +2,7 @@
 # Run a command in which torch has four emulated CUDA devices; see README.md.
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
+[ "$FAKECUDA_BUILT$POSING_GPUS" ] || exec "$here/../fakecuda/run.sh" "$0" "$@"  # which has the driver
 torch=$("${PYTHON:-python3}" -c 'from importlib.util import find_spec as f; print(*f("torch").submodule_search_locations if f("torch") else "")')
 if [ -z "$torch" ]; then
   echo "torch's devices are not emulated: torch is not installed" >&2

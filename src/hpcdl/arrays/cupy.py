@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import nullcontext
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from hpcdl.arrays.cupy_kernel import MAX_TERMS, reduction_kernel
-from hpcdl.arrays.host import Action, Array, DeviceMemory, Family, Layout, type_name
+from hpcdl.arrays.host import Array, DeviceMemory, Family, Layout, type_name
 from hpcdl.errors import UnsupportedArrayError
 
 
@@ -35,7 +34,6 @@ def _read_only_class() -> type:
 class CupyFamily(Family):
     """CuPy arrays, and other libraries' arrays in CUDA memory."""
 
-    fused_terms = MAX_TERMS
     compiles_kernels = True
 
     def adopt(self, x: Array, kind: str) -> Array:
@@ -82,19 +80,6 @@ class CupyFamily(Family):
         with target.device:
             target[...] = source
 
-    def copier(self, target: Array, source: Array) -> Action:
-        return partial(target.__setitem__, ..., source)
-
-    def reducer(self, op: str, dtype: str, target: Array, terms: Sequence[Array], divisor: int) -> Action:
-        """Return a function that launches one CUDA kernel: `target` = the reduction of `terms` by `op`, over `divisor`.
-
-        The input arrays `terms` are combined element by element, from left to right; `divisor` turns a sum into a mean.
-        If `dtype` is a 16-bit float, any of the arrays may be float32 instead, to hold unrounded partial results.
-        """
-        is_float32 = tuple(each.dtype == np.float32 for each in (*terms, target))
-        kernel = reduction_kernel(op, dtype, is_float32, divides=divisor != 1)
-        return partial(kernel, *terms, np.float32(divisor), target)
-
     def copy_between_devices(self, target: Array, source: Array) -> None:
         target.data.copy_from_device_async(source.data, source.nbytes)  # a kernel would need peer access
 
@@ -115,7 +100,7 @@ class CupyMemory:
         import cupy
 
         self._cupy = cupy
-        self._bytes = flat.view(np.uint8)
+        self._flat = flat
         self.address = int(flat.data.ptr)
         self.nbytes = int(flat.nbytes)
 
@@ -124,16 +109,12 @@ class CupyMemory:
 
     def bytes(self, lo: int, hi: int) -> object:
         """Return the bytes `lo` to `hi` as a buffer for a CUDA-aware MPI."""
-        return Pointer(self.address + lo, hi - lo, self._bytes)
-
-    def view(self, lo: int, hi: int, dtype: str) -> Array:
-        """Return the bytes `lo` to `hi` as a flat array of this type."""
-        return self._bytes[lo:hi].view(dtype)
+        return Pointer(self.address + lo, hi - lo, self._flat)
 
     def download(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None:
         """Launch a copy of the bytes `lo` to `hi` to host memory, on the current stream."""
-        (self._bytes.data + lo).copy_to_host_async(host.ctypes.data, hi - lo)
+        (self._flat.data + lo).copy_to_host_async(host.ctypes.data, hi - lo)
 
     def upload(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None:
         """Launch a copy from host memory to the bytes `lo` to `hi`, on the current stream."""
-        (self._bytes.data + lo).copy_from_host_async(host.ctypes.data, hi - lo)
+        (self._flat.data + lo).copy_from_host_async(host.ctypes.data, hi - lo)

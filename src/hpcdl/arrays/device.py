@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcdl.errors import UnsupportedArrayError, in_step
+from hpcdl.kernel import address
 
 type Stream = Any
 """A torch.cuda.Stream or a cupy.cuda.Stream; None on the host."""
@@ -194,6 +195,28 @@ class Device:
         """Return page-locked host memory, which the device copies to and from without making the host wait."""
         return np.empty(nbytes, np.uint8)
 
+    def nvrtc_version(self) -> str:
+        """Return the major version of the run-time compiler that the array library has loaded."""
+        raise NotImplementedError
+
+    def is_plain(self, x: Any) -> bool:
+        """Return whether one of its arrays lies on a GPU in C order, as numbers that need no conversion."""
+        return False
+
+    def address_of(self, x: Any) -> int:
+        """Return the address of a plain array."""
+        return int(x.data.ptr)
+
+    def viewed_like(self, host: npt.NDArray[np.uint8], x: Any) -> Any:
+        """Return the first bytes of host memory as an array of the type and shape of x."""
+        return host[: x.nbytes].view(x.dtype).reshape(x.shape)
+
+    def download_now(self, x: Any, host: Any) -> None:
+        """Copy x to pinned memory on the current stream, and wait. Raise RuntimeError if that is being captured."""
+
+    def upload_now(self, host: Any, x: Any) -> None:
+        """Copy pinned memory to x on the current stream, and wait."""
+
     def random_state(self) -> Any:
         """Return the state of torch's generator on this GPU as a CPU tensor; None for the host."""
 
@@ -312,6 +335,33 @@ class TorchDevice(Device):
         with torch.cuda.device(self.index):
             return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()  # type: ignore[no-any-return]
 
+    def nvrtc_version(self) -> str:
+        return str(self._torch.version.cuda).partition(".")[0]
+
+    def is_plain(self, x: Any) -> bool:
+        torch = self._torch
+        is_dense = type(x) in (torch.Tensor, torch.nn.Parameter) and x.layout is torch.strided
+        return is_dense and x.is_contiguous() and not (x.is_conj() or x.is_neg())
+
+    def address_of(self, x: Any) -> int:
+        return int(x.data_ptr())
+
+    def viewed_like(self, host: npt.NDArray[np.uint8], x: Any) -> Any:
+        with self._torch.inference_mode(False):
+            return self._torch.from_numpy(host)[: x.nbytes].view(x.dtype).view(x.shape)
+
+    def download_now(self, x: Any, host: Any) -> None:
+        if self._is_capturing(None):
+            raise RuntimeError("the stream is being captured")
+        host.copy_(x.detach() if x.requires_grad else x)
+
+    def upload_now(self, host: Any, x: Any) -> None:
+        if x.is_inference():
+            with self._torch.inference_mode():
+                x.copy_(host)
+        else:
+            (x.detach() if x.requires_grad else x).copy_(host)
+
     def random_state(self) -> Any:
         return self._torch.cuda.get_rng_state(self.index)
 
@@ -343,6 +393,36 @@ class CupyEvent(Event):
         stream.wait_event(self._event)
 
 
+class _OnDevice:
+    """Makes a GPU CuPy's current device inside a block. It is a class, as a generator takes several times as long.
+
+    Afterwards it switches back to the previous device, but only if the process has a context there: switching would
+    create one. torch does the same. A thread that has called `leave_device_unchosen`, as the progress thread does, has
+    no device of its own and stays on this GPU.
+    """
+
+    _way_back: int | None = None
+
+    def __init__(self, runtime: Any, index: int, *, is_rocm: bool) -> None:
+        self._runtime = runtime
+        self._index = index
+        self._is_rocm = is_rocm
+
+    def __enter__(self) -> None:
+        previous = self._runtime.getDevice()
+        self._may_switch_back = _thread.restores_device
+        if previous != self._index:
+            if self._may_switch_back and (self._is_rocm or _has_context(previous)):
+                self._way_back = previous
+            self._runtime.setDevice(self._index)
+        _thread.restores_device = True  # a nested block must return to this one
+
+    def __exit__(self, *_: object) -> None:
+        _thread.restores_device = self._may_switch_back
+        if self._way_back is not None:
+            self._runtime.setDevice(self._way_back)
+
+
 class CupyDevice(Device):
     """A GPU as CuPy sees it. CuPy takes streams and events of the current device only."""
 
@@ -368,28 +448,9 @@ class CupyDevice(Device):
         self._cuda.Device(self.index).use()
         _thread.restores_device = True
 
-    @contextmanager
-    def _current(self) -> Iterator[None]:
-        """Make this GPU the thread's current CUDA device inside the block.
-
-        Afterwards switch back to the previous device, but only if the process has a context there: switching would
-        create one. torch does the same. A thread that has called `leave_device_unchosen`, as the progress thread does,
-        has no device of its own and stays on this GPU.
-        """
-        runtime = self._cuda.runtime
-        previous_index = runtime.getDevice()
-        must_switch_back = False
-        if previous_index != self.index:
-            must_switch_back = self.is_rocm or _has_context(previous_index)
-            runtime.setDevice(self.index)
-        may_switch_back = _thread.restores_device
-        _thread.restores_device = True  # a nested block must return to this one
-        try:
-            yield
-        finally:
-            _thread.restores_device = may_switch_back
-            if may_switch_back and must_switch_back:
-                runtime.setDevice(previous_index)
+    def _current(self) -> _OnDevice:
+        """Return a context manager that makes this GPU the thread's current CUDA device."""
+        return _OnDevice(self._cuda.runtime, self.index, is_rocm=self.is_rocm)
 
     def current_stream(self) -> Stream:
         """Return the calling thread's current CuPy stream on this GPU."""
@@ -488,6 +549,26 @@ class CupyDevice(Device):
     def pinned(self, nbytes: int) -> npt.NDArray[np.uint8]:
         with self._current():
             return np.frombuffer(self._cuda.alloc_pinned_memory(nbytes), np.uint8, nbytes)
+
+    def nvrtc_version(self) -> str:
+        return str(self._cuda.nvrtc.getVersion()[0])
+
+    def is_plain(self, x: Any) -> bool:
+        return type(x) is sys.modules["cupy"].ndarray and x.flags.c_contiguous
+
+    def download_now(self, x: Any, host: Any) -> None:
+        stream = self._cuda.get_current_stream(self.index)
+        with self._current():
+            if self._is_capturing(stream):
+                raise RuntimeError("the stream is being captured")
+            x.data.copy_to_host_async(address(host), host.nbytes, stream)
+            stream.synchronize()
+
+    def upload_now(self, host: Any, x: Any) -> None:
+        stream = self._cuda.get_current_stream(self.index)
+        with self._current():
+            x.data.copy_from_host_async(address(host), host.nbytes, stream)
+            stream.synchronize()
 
 
 _devices: dict[tuple[type, int], Device] = {}

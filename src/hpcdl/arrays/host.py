@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache
 from itertools import pairwise
 from typing import Any, NamedTuple, Protocol
 
@@ -121,8 +121,6 @@ class DeviceMemory(Protocol):
 
     def bytes(self, lo: int, hi: int) -> object: ...  # what a CUDA-aware MPI may be handed
 
-    def view(self, lo: int, hi: int, dtype: str) -> Array: ...  # those bytes as a flat array of that type
-
     def download(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None: ...
 
     def upload(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None: ...
@@ -133,8 +131,6 @@ class Family:
 
     device: Callable[[Array], DeviceMemory]
     """How to reach a flat array's memory where it is not host memory."""
-    fused_terms = 0
-    """The most terms that `reducer` combines in one GPU kernel; 0 if the library has only binary operations."""
     compiles_kernels = False
     """Whether a GPU kernel is compiled and loaded at its first launch, which can fail on one rank alone."""
 
@@ -150,24 +146,9 @@ class Family:
         """Copy source into target, which has the same shape, converting the type."""
         target[...] = source
 
-    def copier(self, target: Array, source: Array) -> Action:
-        """Return a function that copies one flat array of the current device into another."""
-        return partial(self.put, target, source)
-
-    def reducer(self, op: str, dtype: str, target: Array, terms: Sequence[Array], divisor: int) -> Action:
-        """Return a function that launches one kernel, which reduces the terms in order and divides the result.
-
-        The target may be one of the terms. If `dtype` is a 16-bit float, any of the arrays may be float32 instead.
-        """
-        raise NotImplementedError
-
     def copy_between_devices(self, target: Array, source: Array) -> None:
         """Copy a flat array from another GPU into a flat array of the same type on the current one."""
         self.put(target, source)
-
-    def divisor(self, x: Array, number: int) -> Any:
-        """Return the number in the form by which the library divides x with NumPy's rounding."""
-        return number
 
     def mark_changed(self, x: Array) -> None:
         """Notify x's library that its memory was written directly. Only torch needs that, for autograd."""

@@ -1,6 +1,6 @@
 """Sum an array over all GPUs with CuPy or torch, as gpu.sbatch does: python -m hpcdl.cli.gpu_example.
 
-The ranks use the CPU only where no GPU is listed or allocated. examples/gpu.py is the short form, for CuPy alone.
+The ranks use the CPU only where no GPU is listed or allocated. examples/gpu.py is the short form, which needs CuPy.
 """
 
 from __future__ import annotations

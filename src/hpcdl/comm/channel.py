@@ -99,7 +99,7 @@ class Channel(watch.ChannelCounts):
     """If not, the check covers only types and numbers of elements, as in torch's backends."""
 
     ipc: Any = None
-    """The CUDA IPC links to the node's other ranks, once a call has offered them."""
+    """The slots of CUDA IPC, once there has been a call on a GPU."""
     ipc_switch: bool | None = None
     """Whether a measurement has turned IPC on or off."""
     nccl: Any = None
@@ -124,6 +124,8 @@ class Channel(watch.ChannelCounts):
         self.spare: list[Any] = []
         """Scratch that no call uses now."""
         self.pinned = Pool()
+        self.gpu_shortcuts: dict[object, Any] = {}
+        """What runtime/gpu/shortcut.py has prepared for each kind of all-reduce."""
         self.natives = deque[object]()
         """A ticket for each non-blocking call by `native` that has not been handed to MPI yet."""
         self.tags = Tags(start_and_wait.tags(), partial(_calls_in_flight, weakref.ref(self)))
@@ -373,7 +375,7 @@ class Channel(watch.ChannelCounts):
             comm.Free()
 
     def release(self) -> None:
-        """Close the plans, and free the requests, pinned memory and IPC links. It needs no other rank."""
+        """Close the plans, and free the requests and the pinned memory. It needs no other rank."""
         for plan in copied(self.plans):
             plan.close()
         self.clear_plan_cache()
@@ -382,8 +384,6 @@ class Channel(watch.ChannelCounts):
         if not self.interrupted:  # else a stream may be waiting for a rank that is gone
             with suppress_lasting_errors():
                 self.pinned.drain()
-                if self.ipc is not None:
-                    self.ipc.close()
 
     def clear_plan_cache(self) -> None:
         """Free the cached plans with their requests, and the spare scratch."""
@@ -394,6 +394,7 @@ class Channel(watch.ChannelCounts):
         if program and not MPI.Is_finalized():
             program.Free()
         self.spare.clear()
+        self.gpu_shortcuts.clear()
 
 
 def _calls_in_flight(channel_reference: Callable[[], Channel | None]) -> list[int]:
@@ -468,6 +469,12 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True, is_call: bool = Fa
             recent.clear()
         last_lookup.comm_and_channel = recent[id(original_comm)] = original_comm, attached
     return attached  # type: ignore[no-any-return]
+
+
+def channel_if_open(comm: MPI.Comm) -> Channel | None:
+    """Return a communicator's channel if its set-up has ended, and else None. This is never collective."""
+    attached: Any = None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)
+    return attached if attached is not None and attached.opening is None else None
 
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:

@@ -24,7 +24,7 @@ import importlib.util, sys
 sys.exit(bool(importlib.util.find_spec("torch")) and not __import__("torch").cuda.is_available())"""
 CHECK_NCCL = """
 from hpcdl import settings
-from hpcdl.arrays import nccl
+from hpcdl.runtime.gpu.nccl import library as nccl
 assert settings.NCCL is not False and nccl.load()"""
 EXECUTE = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 CONTAINER_REMEDY = "if PYTHON enters a container, use jobs/container.sbatch"

@@ -17,19 +17,19 @@ from hpcdl.arrays.dlpack import is_presumed_writable
 from hpcdl.arrays.host import NUMPY_NAMES, Array
 from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
 from hpcdl.arrays.vector import UserArray, family, new_like, shape_of, shares_memory
-from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.memory import lent_ranges
-from hpcdl.comm.start_and_wait import DEVICE, IN_NODE, OFFERING, OFFERS_IPC, OFFERS_NCCL, PRIVATE
+from hpcdl.comm.start_and_wait import IN_NODE, NO_ROOM, PRIVATE
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.runtime.compile.relay import Relayed
-from hpcdl.runtime.compile.signature import ELEMENTWISE, rows_per_rank, writer_named
+from hpcdl.runtime.compile.signature import ELEMENTWISE, rows_per_rank
 from hpcdl.runtime.compiled import Compiled, compiled_for, compiled_for_kind
 from hpcdl.runtime.counts.parts import Parts, as_user_array, via_temporary
-from hpcdl.runtime.device import ipc, routes
-from hpcdl.runtime.device.nccl_setup import Connection
-from hpcdl.runtime.device.turn import Turn
+from hpcdl.runtime.gpu import short
+from hpcdl.runtime.gpu.offer import Offer
+from hpcdl.runtime.gpu.route import Request
+from hpcdl.runtime.gpu.turn import Turn
 from hpcdl.runtime.native import op_name
 
 type Bound = tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]
@@ -168,7 +168,7 @@ def bind_later(
 def _bind_arrays(
     channel: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
 ) -> Bound:
-    """Bind a call on wrapped arrays to its plan. For GPU arrays, also find the transports that this rank can offer."""
+    """Bind a call on wrapped arrays to its plan. For GPU arrays, also choose the route that this rank offers."""
     source = arrays.x
     kind = "device" if source.device else "private"
     compiled = arrays.compile(channel, collective, op, algorithm, root, counts, kind)
@@ -179,15 +179,8 @@ def _bind_arrays(
         return _bind_in_place(channel, compiled, source.host, result=None, arrays=arrays)
     if arrays.turn is None:  # host arrays
         return compiled, (source.host, arrays.target.host), PRIVATE, None, arrays
-    device = arrays.turn.device
-    arrays.algorithm = algorithm
-    if writer_named(algorithm) not in (Writer.NATIVE, Writer.NCCL):
-        arrays.ipc_peers = ipc.offer(channel, device)
-    arrays.nccl = routes.offer(channel, device, algorithm)
-    # A transport is used only if all ranks offer it, so the offers join the code of the check.
-    offers = (OFFERS_IPC if arrays.ipc_peers else 0) | (OFFERS_NCCL if arrays.nccl else 0)
-    location = OFFERING + offers if offers else DEVICE
-    return compiled, (None, None), location, None, arrays
+    arrays.offer_route(channel, algorithm, compiled.about.nbytes)
+    return compiled, (None, None), arrays.offer.code, None, arrays
 
 
 def checked_root(root: Any) -> int:
@@ -271,7 +264,7 @@ def _bind_in_place(channel: Channel, compiled: Compiled, x: Any, result: Any, ar
         return compiled, (x, x), PRIVATE, result, arrays
     memory, offset = allocation
     node_arrays = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
-    location = IN_NODE + (memory.token + offset) % (OFFERING - IN_NODE)
+    location = IN_NODE + (memory.token + offset) % (NO_ROOM - IN_NODE)
     return compiled_for_kind(channel, compiled, "shared"), (x, x, None, *node_arrays), location, result, arrays
 
 
@@ -285,11 +278,8 @@ class Arrays:
 
     turn: Turn | None = None
     """The call's turn on the communication stream; None for host arrays."""
-    ipc_peers: ipc.Peers | None = None
-    nccl: Connection | None = None
-    """The IPC links and the connection by NCCL that this rank offers for them."""
-    algorithm: Any = None
-    """The caller's `algorithm=`; set for device arrays only."""
+    offer: Offer
+    """The route of GPU arrays."""
     _out_on_other_gpu: tuple[UserArray, Turn] | None = None
     """The caller's out and a turn on its GPU, if that is not the GPU of x. It gets a copy of the result."""
 
@@ -345,6 +335,12 @@ class Arrays:
         if not compiled.keeps_order or self.x.order != self.target.order:
             self.to_c_order()
         return compiled
+
+    def offer_route(self, channel: Channel, algorithm: Any, vector_bytes: int) -> None:
+        """Choose the route of GPU arrays. `vector_bytes` is the length of the call's vector, as far as it is known."""
+        assert self.turn is not None
+        is_short = max(vector_bytes, self.x.nbytes, self.target.nbytes) <= short.SHORT_BYTES
+        self.offer = Offer(channel, self.turn.device, Request(algorithm, is_short, self.turn.is_stream_ordered))
 
     def to_c_order(self) -> tuple[Any, Any]:
         """Pack host arrays whose vectors are in another order, and return the buffers of x and the target."""

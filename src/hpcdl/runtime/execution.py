@@ -6,12 +6,12 @@ from typing import Any
 
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
-from hpcdl.diagnostics.record import ABOUT, About, Operation
+from hpcdl.diagnostics.record import ABOUT, NUMBER, About, Operation
 from hpcdl.runtime import native
 from hpcdl.runtime.arguments import Arrays
 from hpcdl.runtime.compile.script import FIRST_EXTRA_BUFFER, OUT, X
 from hpcdl.runtime.compiled import Compiled
-from hpcdl.runtime.device.call import DeviceCall
+from hpcdl.runtime.gpu.call import GpuCall
 from hpcdl.runtime.host import programs
 from hpcdl.runtime.plan import PERSISTENT, Steps
 
@@ -23,7 +23,7 @@ class Execution:
     before the check, so that one rank's lack of memory is an error on all.
     """
 
-    device: DeviceCall | None = None
+    device: GpuCall | None = None
     native: native.Reduction | None = None
 
     def __init__(
@@ -36,7 +36,7 @@ class Execution:
         self._script = script
         scratch = None
         if arrays is not None and arrays.turn is not None:  # GPU arrays
-            self.device = DeviceCall(channel, compiled, arrays, arrays.turn, persistent=form == PERSISTENT)
+            self.device = GpuCall(channel, compiled, arrays, arrays.turn, persistent=form == PERSISTENT)
             self.native = self.device.native
         else:
             scratch = programs.take_scratch([] if form == PERSISTENT else channel.spare, script.scratch_bytes)
@@ -44,10 +44,10 @@ class Execution:
                 self.native = native.Reduction(channel, buffers[OUT], None, compiled.n, script.dtype, str(script.op))
         self.buffers = buffers[X], buffers[OUT], scratch, *buffers[FIRST_EXTRA_BUFFER:]
 
-    def prepare(self, operation: Operation) -> Steps:
-        """Choose the transport of GPU arrays, connecting it at first use, and note it in the flight recorder."""
+    def prepare(self, operation: Operation, *, is_agreed: bool) -> Steps:
+        """Agree on the route of GPU arrays, unless the check has done so, and note it in the flight recorder."""
         if self.device is not None:
-            yield from self.device.prepare()
+            yield from self.device.prepare(operation[NUMBER], is_agreed=is_agreed)
             old = operation[ABOUT]  # shared with other calls, so it is copied
             operation[ABOUT] = About(old.call, old.comm, old.nbytes, old.algorithm, old.bucket, self.device.route)
 

@@ -37,6 +37,7 @@ from hpcdl.runtime.arguments import (
 )
 from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
 from hpcdl.runtime.compile.signature import ELEMENTWISE
+from hpcdl.runtime.gpu import shortcut as gpu_shortcut
 from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check
 from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, NONBLOCKING, Steps, Work, finish
 from hpcdl.utils.locks import TryLock
@@ -96,6 +97,25 @@ def run(
                     return x
         except BaseException as error:
             channel.interrupt(error, x, out)  # mark the communicator unusable, unless all ranks raise
+            raise
+    if collective == "allreduce" and out is None and (way := gpu_shortcut.find(channel, x, op, algorithm)):
+        try:
+            if isinstance(way, gpu_shortcut.ByIpc):
+                return way.run(channel, x, op, algorithm)
+            copy = way.array
+            started = None
+            if not in_flight:
+                started = shortcut(
+                    channel.port, channel.cache, collective, copy, op, algorithm, None, 0, KERNEL_WAIT_NS
+                )
+            if started is None:
+                run_blocking(channel, collective, copy, op, algorithm, None, root, counts)
+            elif started is not COMPLETED:
+                _wait_for_shortcut(channel, started, copy, (copy, None))
+            way.device.upload_now(copy, x)
+            return x
+        except BaseException as error:
+            channel.interrupt(error, x, way)
             raise
     return run_blocking(channel, collective, x, op, algorithm, out, root, counts)
 

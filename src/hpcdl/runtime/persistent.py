@@ -23,7 +23,7 @@ from hpcdl.errors import HpcdlError, in_step
 from hpcdl.kernel.instructions import DONE, PLAIN_TAG
 from hpcdl.runtime.arguments import Arrays, Bound, bind_any, with_counts
 from hpcdl.runtime.binding import Binding
-from hpcdl.runtime.call import USER_FRAME_DEPTH, fall_back_to_messages
+from hpcdl.runtime.call import USER_FRAME_DEPTH, differ_in_memory, fall_back_to_messages, is_route_agreed
 from hpcdl.runtime.compile.script import whole_lines
 from hpcdl.runtime.compiled import Compiled
 from hpcdl.runtime.execution import Execution
@@ -74,8 +74,10 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound], x: Any, 
         if lowest == highest and compiled.in_memory:
             making_queues = channel.new_queues(*_slot_bytes(channel, compiled))
             queues = finish(making_queues, lambda request: wait(channel.polled(request)))
-        if lowest != highest or (compiled.in_memory and queues is None):
-            compiled, execution = finish(fall_back_to_messages(channel, operation, PERSISTENT, bound, lowest, highest))
+        if differ_in_memory(lowest, highest) or (compiled.in_memory and queues is None):
+            compiled, execution = finish(fall_back_to_messages(channel, operation, PERSISTENT, bound, highest))
+        if execution is not None:
+            finish(execution.prepare(operation, is_agreed=is_route_agreed(lowest, highest)))
         tag = PLAIN_TAG if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
         new_plan = _make_plan(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
         channel.tags.hold(tag, new_plan._script)  # which a closed plan drops, unless MPI may still be at work on it
@@ -132,7 +134,6 @@ def _make_plan(
     if execution is None or script is None:
         return _KernelPlan(channel, number, about, arrays, queues, (compiled.routine, buffers, tag))
     if execution.device is not None:
-        finish(execution.device.prepare())
         about.route = execution.device.route
     if execution.is_program:
         program = compiled.for_plan(persistent=script.messages <= MAX_PERSISTENT)
@@ -150,7 +151,7 @@ def _make_plan(
         if execution.native:
             execution.native.init_persistent()
             plan.requests = execution.native.persistent
-    plan.scratch_bytes = (execution.device or script).scratch_bytes
+    plan.scratch_bytes = (execution.device.transport if execution.device else script).scratch_bytes
     return plan
 
 

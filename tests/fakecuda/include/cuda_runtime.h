@@ -24,8 +24,12 @@ struct dim3 {
     unsigned x = 1, y = 1, z = 1;
 };
 typedef dim3 uint3;
-// One thread takes all elements: CuPy's kernels stride by the size of the grid.
-static const dim3 gridDim, blockDim, blockIdx = {0, 0, 0}, threadIdx = {0, 0, 0};
+// Kernels stride by the size of the grid, so any grid will do. Its threads run one after the other, the last one first.
+#ifndef FAKECUDA_THREADS
+#define FAKECUDA_THREADS 1
+#endif
+static const dim3 gridDim = {FAKECUDA_THREADS}, blockDim = {FAKECUDA_THREADS};
+static dim3 blockIdx = {0, 0, 0}, threadIdx = {0, 0, 0};
 
 template <class A, class B, class = std::enable_if_t<std::is_arithmetic_v<A> && std::is_arithmetic_v<B>>>
 static std::common_type_t<A, B> min(A a, B b) {
@@ -61,13 +65,23 @@ static inline long long clock64() { return (long long)__builtin_ia32_rdtsc(); }
 template <class... P, size_t... I>
 static std::function<void()> fakecuda_bind(void (*kernel)(P...), void **params, std::index_sequence<I...>) {
     // The caller's arguments do not outlive the launch.
-    return [kernel, kept = std::tuple<P...>(*static_cast<P *>(params[I])...)] { std::apply(kernel, kept); };
+    return [kernel, kept = std::tuple<P...>(*static_cast<P *>(params[I])...)] {
+        for (int block = gridDim.x - 1; block >= 0; block--)
+            for (int thread = blockDim.x - 1; thread >= 0; thread--)
+                blockIdx.x = block, threadIdx.x = thread, std::apply(kernel, kept);
+    };
 }
 template <class... P>
 static std::function<void()> fakecuda_bind(void (*kernel)(P...), void **params) {
     return fakecuda_bind(kernel, params, std::index_sequence_for<P...>());
 }
+template <class... P>
+static size_t fakecuda_bytes(void (*)(P...)) {
+    size_t bytes[] = {sizeof(P)..., 0};
+    return bytes[0];
+}
 #define FAKECUDA_KERNEL(name)                                                                     \
+    extern "C" __attribute__((visibility("default"))) size_t fakecuda_bytes_##name() { return fakecuda_bytes(name); } \
     extern "C" __attribute__((visibility("default"))) std::function<void()> fakecuda_##name(void **params) { \
         return fakecuda_bind(name, params);                                                       \
     }

@@ -184,13 +184,8 @@ def uses_nccl(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
 
 
 def uses_ipc(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
-    """Return whether all-reduces of GPU arrays use CUDA IPC (a collective call).
+    """Return whether long all-reduces by a named algorithm use CUDA IPC, by creating a plan (a collective call)."""
+    from hpcdl.runtime.gpu.short import SHORT_BYTES
 
-    A small all-reduce runs first, to trigger IPC's self-check. IPC is used if that check passed, and every rank's
-    settings and GPU allow it (`ipc.offer`).
-    """
-    from hpcdl.comm.channel import channel
-    from hpcdl.runtime.device import ipc
-
-    hpcdl.allreduce(gpu.empty(1, dtype), comm, algorithm="ring")
-    return all(watched(comm).allgather(ipc.offer(channel(comm), gpu.device) is not None and ipc.works(comm)))
+    with hpcdl.plan_allreduce(gpu.empty(SHORT_BYTES + 1, dtype), comm, algorithm="ring") as plan:
+        return plan.route == "CUDA IPC"

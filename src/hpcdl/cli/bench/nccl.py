@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -9,11 +10,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from hpcdl.arrays.host import Array
-from hpcdl.arrays.nccl import how_to_install
 from hpcdl.cli.bench.gpu import Gpu, sharing
 from hpcdl.cli.bench.peer import TORCH_OPS, process_group, why_inexact
 from hpcdl.cli.collective_errors import Refused, in_a_line, refuse_if
 from hpcdl.comm.waits import watched
+from hpcdl.runtime.gpu.nccl.library import SHARED_GPU_REMEDY, how_to_install
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -31,14 +32,21 @@ class Nccl(NamedTuple):
     """Returns a call that launches the all-reduce of the first array into the second, on the current stream."""
 
 
+def why_not_on_these_gpus(comm: MPI.Intracomm, gpu: Gpu) -> str | None:
+    """Return a sentence if several ranks share a GPU, and NCCL has not been told to allow that (a collective call)."""
+    ranks = max(sharing(comm, gpu).values())
+    is_allowed = all(watched(comm).allgather(os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1"))
+    return None if ranks == 1 or is_allowed else f"{ranks} ranks share a GPU: {SHARED_GPU_REMEDY}"
+
+
 @contextmanager
 def nccl(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, in_place: bool) -> Iterator[Nccl]:
     """Create and test an NCCL communicator for all-reduces with `op` on `dtype`, and destroy it on exit.
 
     Raise Refused on all ranks, with the reason, if NCCL cannot be used.
     """
-    if (ranks_per_gpu := max(sharing(comm, gpu).values())) > 1:
-        raise Refused(f"{ranks_per_gpu} ranks share a GPU, which NCCL refuses; start one rank for each GPU")
+    if problem := why_not_on_these_gpus(comm, gpu):
+        raise Refused(problem)
     if dtype not in TYPES:
         raise Refused(f"NCCL has no {dtype}")
     if problem := why_inexact("NCCL", comm.size, op, dtype):

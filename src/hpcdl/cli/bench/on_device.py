@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import hpcdl
 from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.arrays.vector import family
-from hpcdl.cli.bench.gpu import Gpu, describe, message_path, uses_ipc
+from hpcdl.cli.bench.gpu import Gpu, describe, message_path, uses_ipc, uses_nccl
 from hpcdl.cli.bench.host_cases import NATIVE, OUT_OF_PLACE, BenchOptions, Name, Row, our_call, rows, timed_algorithm
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 from hpcdl.cli.bench.nccl import Nccl, nccl
@@ -57,17 +57,18 @@ def begin_on_device(
     Return the entries for the report's header, and the NCCL communicator or None. `stack` destroys the communicator. If
     NCCL is unusable, raise Refused if `needs_nccl`, and otherwise note the reason in the header.
     """
-    from hpcdl.runtime.device import routes
+    from hpcdl.runtime.gpu import report
 
     # "path" is the transport of hpcdl's own algorithms, such as ring: MPI, unless NCCL or CUDA IPC is found below.
     # "auto" is that of algorithm="auto", and "native" that of MPI_Allreduce.
     header = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}
     peer = None
-    hpcdl.allreduce(gpu.empty(1, options.dtype), comm)  # the first call checks whether NCCL works
-    header["auto"] = routes.describe(comm, gpu.device)
-    if watched(comm).bcast(routes.describe(comm, gpu.device, "ring")).startswith("by NCCL"):
+    uses_nccl(comm, gpu, options.dtype)  # the first plans check whether these work
+    by_ipc = uses_ipc(comm, gpu, options.dtype)
+    header["auto"] = report.describe(comm, gpu.device)
+    if watched(comm).bcast(report.describe(comm, gpu.device, "ring")).startswith("by NCCL"):
         header["path"] = header["auto"]
-    elif uses_ipc(comm, gpu, options.dtype):
+    elif by_ipc:
         header["path"] = f"CUDA IPC inside a node; else {header['path']}"
     if "native" in options.algorithms:
         staged = "staged: copy to pinned host memory, MPI_Allreduce, copy back"
@@ -88,9 +89,9 @@ def routes_at(comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu)
 
     Where the ranks take different routes, all are named.
     """
-    from hpcdl.runtime.device import routes
+    from hpcdl.runtime.gpu.route import NCCL, POINTERS, STAGED
 
-    taken = {"nccl": routes.NCCL, "native": routes.POINTERS if _all_aware(comm, gpu) else routes.STAGED}
+    taken = {"nccl": NCCL, "native": POINTERS if _all_aware(comm, gpu) else STAGED}
     x = gpu.empty(nbytes // ITEMSIZES[options.dtype], options.dtype)
     for name in (name for name in options.algorithms if name not in BASELINES):
         with hpcdl.plan_allreduce(x, comm, op=options.op, algorithm=timed_algorithm(name)) as plan:
@@ -133,10 +134,10 @@ def compete_on_device(
     All of them use the same two arrays, each with a pinned host copy to fill and check it. "native" is MPI_Allreduce,
     timed both in place and out of place. `peer` adds NCCL's all-reduce.
     """
-    from hpcdl.runtime.device import routes
+    from hpcdl.runtime.gpu import report
 
     # Suppress the warning about staging through host memory: the header already reports the route.
-    routes.stay_quiet()
+    report.stay_quiet()
     contents = Contents(comm, nbytes, options.dtype, options.op)
     x = Mirrored(gpu, contents)
     second = Mirrored(gpu, contents)

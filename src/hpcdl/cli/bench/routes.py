@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import ITEMSIZES, Array
-from hpcdl.arrays.nccl import OPS, TYPES
 from hpcdl.cli.bench.context import context_of
 from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
 from hpcdl.cli.bench.host_cases import BenchOptions, Name, Row, rows, timed_algorithm
@@ -25,6 +24,8 @@ from hpcdl.comm import cuda
 from hpcdl.comm.cuda import awareness
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
+from hpcdl.runtime.gpu.nccl.library import OPS, TYPES
+from hpcdl.runtime.gpu.route import IPC, NCCL, POINTERS, STAGED
 from hpcdl.tuning.units import show_bytes
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-ROUTES = ("staged", "device pointers", "CUDA IPC", "NCCL")
+ROUTES = STAGED, POINTERS, IPC, NCCL
 BY_NAME, DIRECTLY = 'algorithm="nccl"', "NCCL alone"
 """The column titles of NCCL's all-reduce: called through hpcdl, and called directly."""
 
@@ -77,15 +78,16 @@ def forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
     The routes are NCCL, CUDA IPC, device pointers given to a CUDA-aware MPI, and staging through host memory. The
     warning about staging is silenced, also after the block.
     """
-    from hpcdl.runtime.device import ipc, routes
+    from hpcdl.runtime.gpu import report
+    from hpcdl.runtime.gpu.offer import switched
 
-    routes.stay_quiet()
+    report.stay_quiet()
     previous = settings.CUDA_AWARE
-    settings.CUDA_AWARE = False if route == routes.STAGED else previous
+    settings.CUDA_AWARE = False if route == STAGED else previous
     was_nccl_used = cuda.is_nccl_used
     cuda.is_nccl_used = False  # the routes are timed one at a time
     try:
-        with routes.switched(comm, route == routes.NCCL), ipc.switched(comm, route == routes.IPC):
+        with switched(comm, nccl=route == NCCL, ipc=route == IPC):
             yield
     finally:
         settings.CUDA_AWARE = previous
@@ -99,21 +101,21 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
     `options` are passed to `hpcdl.plan_allreduce`.
     """
     from hpcdl.comm.channel import channel
-    from hpcdl.runtime.device import routes
+    from hpcdl.runtime.gpu.nccl.setup import remedy
+    from hpcdl.runtime.gpu.report import expected_route
 
     with forced(comm, route):
         try:
             plan: Plan = hpcdl.plan_allreduce(x, comm, **options)  # type: ignore[arg-type]
         except ValueError as refusal:  # on all ranks, as under HPCDL_NCCL=require
             return in_a_line(refusal)
-        nccl_problem = routes.nccl_problem(channel(comm), gpu.device)
+        expected = expected_route(channel(comm), gpu.device)
     reasons = {
-        routes.NCCL: routes.remedy(nccl_problem or "the ranks differ"),
-        routes.POINTERS: awareness(gpu.device.is_rocm).reason,
-        routes.IPC: "it serves CuPy arrays inside a node, if it passes its check",
+        NCCL: remedy(expected.why_no_nccl),
+        IPC: expected.why_no_ipc or "it serves only the ranks of one node",
+        POINTERS: awareness(gpu.device.is_rocm).reason,
     }
-    taken = plan.about is not None and plan.about.route == route
-    if problem := any_problem(comm, None if taken else reasons.get(route, "the ranks differ")):
+    if problem := any_problem(comm, None if plan.route == route else reasons.get(route) or "the ranks differ"):
         plan.close()
         return problem
     return plan

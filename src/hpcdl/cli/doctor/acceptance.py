@@ -9,10 +9,10 @@ from functools import partial
 from itertools import product
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.arrays.nccl import NcclUnavailable
 from hpcdl.arrays.torch_version import why_too_old
 from hpcdl.cli.bench.gpu import Gpu, describe, is_emulated, sharing
 from hpcdl.cli.bench.host_cases import BenchOptions
+from hpcdl.cli.bench.nccl import why_not_on_these_gpus
 from hpcdl.cli.bench.routes import gpus_of, groups_of, plan_on
 from hpcdl.cli.collective_errors import rest
 from hpcdl.cli.doctor.ddp_step import by_hpcdl, by_torch
@@ -36,6 +36,7 @@ from hpcdl.cli.doctor.verdict import Entry, Results
 from hpcdl.cli.doctor.watch import IMPORT_S, PHASE_S
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
+from hpcdl.runtime.gpu.nccl.library import NcclUnavailable
 from hpcdl.tuning.units import show_bytes
 
 if TYPE_CHECKING:
@@ -109,8 +110,8 @@ class Acceptance:
         """Connect a group of `size` ranks by a route, and run that route's checks at each size of array."""
         results = self._results
         is_pair = size < self._comm.size
-        if route == IPC and (gpu.library != "cupy" or (is_pair and title == "2 nodes")):
-            return  # it serves CuPy arrays inside a node
+        if route == IPC and is_pair and title == "2 nodes":
+            return  # it serves the ranks of a node
         self._progress.begin(f"connecting by {route}: {gpu.library}, {title}", REMEDIES[route], _setup_s())
         connection = self._on_group(first_rank, group, partial(_connect, gpu, route))
         if connection.reason:
@@ -146,7 +147,7 @@ class Acceptance:
             results.note(LEFT_OUT, "the DDP step", problem)
             return
         problem = any_problem(comm, None if distributed.is_nccl_available() else "this torch was built without NCCL")
-        if problem := _shared_gpus(comm, gpu) or problem:
+        if problem := why_not_on_these_gpus(comm, gpu) or problem:
             results.note(LEFT_OUT, "torch's DDP over its backend nccl", problem)
         backend = "hpcdl" if problem else "nccl"
         steps: dict[str, Callable[[Case], Result]] = {
@@ -174,25 +175,19 @@ def _setup_s() -> float:
     return 2 * settings.NCCL_S
 
 
-def _shared_gpus(comm: MPI.Intracomm, gpu: Gpu) -> str | None:
-    """Return a sentence if several ranks share a GPU, and otherwise None (a collective call)."""
-    ranks = max(sharing(comm, gpu).values())
-    return f"{ranks} ranks share a GPU, which NCCL refuses; it needs a GPU for each rank" if ranks > 1 else None
-
-
 def _why_absent(comm: MPI.Intracomm, gpu: Gpu, route: str) -> str | None:
     """Return why this machine, as this rank sees it, does not have a route; None if it should work."""
     from hpcdl import settings
     from hpcdl.comm.channel import channel
     from hpcdl.comm.cuda import awareness
-    from hpcdl.runtime.device import nccl_setup, routes
+    from hpcdl.runtime.gpu.nccl import setup as nccl_setup
 
     if route == NCCL:
-        shared = _shared_gpus(comm, gpu)
+        shared = why_not_on_these_gpus(comm, gpu)
         try:
             nccl_setup.load(gpu.device)
         except NcclUnavailable as error:
-            return routes.remedy(str(error))
+            return nccl_setup.remedy(str(error))
         return "HPCDL_NCCL=0" if settings.NCCL is False else shared
     if route == POINTERS:
         is_aware, reason = awareness(gpu.device.is_rocm)
@@ -206,12 +201,9 @@ def _connect(gpu: Gpu, route: str, comm: MPI.Intracomm) -> Result:
     """Set up a route. The result has a reason if the machine lacks the route, or if hpcdl has fallen back from it."""
     if reason := any_problem(comm, _why_absent(comm, gpu, route)):
         return Result(LEFT_OUT, reason)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warnings.catch_warnings(action="ignore"):  # the result has the reason
         plan = plan_on(comm, gpu, route, gpu.empty(1024, "float32"))
-    if not isinstance(plan, str):
-        plan.close()
-        return Result("connected")
-    # Only the warning of the rank on which CUDA IPC has failed says why.
-    warning = any_problem(comm, str(caught[0].message) if caught and route == IPC else None)
-    return Result(FELL_BACK, warning or plan)
+    if isinstance(plan, str):
+        return Result(FELL_BACK, plan)
+    plan.close()
+    return Result("connected")

@@ -13,7 +13,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.arrays import nccl
 from hpcdl.arrays.device import granted_gpus
 from hpcdl.cli.collective_errors import versions
 from hpcdl.cli.doctor.acceptance import Acceptance
@@ -25,6 +24,7 @@ from hpcdl.cli.doctor.watch import Child
 from hpcdl.cli.gpu_example import REMEDY
 from hpcdl.comm.launch import classify
 from hpcdl.comm.waits import watched
+from hpcdl.runtime.gpu.nccl import library as nccl
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -153,8 +153,8 @@ def with_cupy() -> dict[str, Any]:
 
 def with_nccl() -> dict[str, Any]:
     """Return NCCL's "version", or an "error" that says why it does not load and how to fix that."""
-    from hpcdl.arrays import nccl
-    from hpcdl.runtime.device.routes import remedy
+    from hpcdl.runtime.gpu.nccl import library as nccl
+    from hpcdl.runtime.gpu.nccl.setup import remedy
 
     try:
         return {"version": nccl.version()}

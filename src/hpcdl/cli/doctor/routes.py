@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcdl.arrays import nccl
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding
 from hpcdl.cli.doctor.watch import EXTRA_S, IMPORT_S, Child
 from hpcdl.comm import libfabric
 from hpcdl.comm.waits import watched
+from hpcdl.runtime.gpu.nccl import library as nccl
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -78,14 +78,14 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
     from hpcdl.cli.bench.gpu import find_gpu
     from hpcdl.cli.bench.routes import plan_on
     from hpcdl.cli.selftest.cases import put, read
-    from hpcdl.runtime.device import routes
+    from hpcdl.runtime.gpu.route import NCCL, POINTERS
 
     child.report_phase(f"starting {library} on a GPU", **{EXTRA_S: IMPORT_S})
     gpu = find_gpu(comm, (library,), "float32")
     findings = []
     x = gpu.empty(LENGTH, "float32")
     values = np.arange(LENGTH, dtype="float32") % 251
-    for route, algorithm, remedy in ((routes.NCCL, "auto", "Set HPCDL_NCCL=0"), (routes.POINTERS, "ring", NO_POINTERS)):
+    for route, algorithm, remedy in ((NCCL, "auto", "Set HPCDL_NCCL=0"), (POINTERS, "ring", NO_POINTERS)):
         child.report_phase(f"sending GPU memory between the ranks by {route}", do=remedy)
         put(x, values)
         with warnings.catch_warnings():
@@ -94,7 +94,7 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
         # A string is the reason why this transport is unavailable. Only NCCL's absence is reported.
         if isinstance(plan, str):
             level = ERROR if settings.NCCL_REQUIRED else WARNING
-            if route == routes.NCCL:
+            if route == NCCL:
                 findings.append(Finding(level, "NCCL", plan, SLOW))
             continue
         with plan:
@@ -114,7 +114,7 @@ def about_setup(comm: MPI.Intracomm, gpu: Gpu) -> Iterator[Finding]:
     from hpcdl.cli.bench.gpu import uses_nccl
     from hpcdl.comm.channel import channel
     from hpcdl.comm.cuda import mpi_reads_devices
-    from hpcdl.runtime.device import routes
+    from hpcdl.runtime.gpu import report
 
     with warnings.catch_warnings(), suppress(ValueError):  # on all ranks, under HPCDL_NCCL=require
         warnings.simplefilter("ignore")
@@ -130,4 +130,4 @@ def about_setup(comm: MPI.Intracomm, gpu: Gpu) -> Iterator[Finding]:
             "MPI reads device memory beside NCCL. If both move data at once, as in a pipeline, they can deadlock"
         )
         yield Finding(NOTE, "NCCL", observation, "Set HPCDL_CUDA_AWARE=0, and on a Cray MPICH_GPU_SUPPORT_ENABLED=0")
-    yield Finding(OK, "GPU route", f"with auto, GPU arrays travel {routes.describe(comm, gpu.device)}")
+    yield Finding(OK, "GPU route", f"with auto, GPU arrays travel {report.describe(comm, gpu.device)}")

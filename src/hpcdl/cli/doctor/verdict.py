@@ -117,7 +117,7 @@ class Results:
         tried = {entry.route for entry in self.sums if entry.ranks == self.all_ranks}
         unsound = {entry.route for entry, result in self.sums.items() if result.outcome != CORRECT}
         unsound |= {name for outcome, name in self.gaps if outcome == FELL_BACK}
-        sound = [route for route in (NCCL, POINTERS, STAGED, IPC) if route in tried - unsound]
+        sound = [route for route in (NCCL, IPC, POINTERS, STAGED) if route in tried - unsound]
         if not sound:
             return "none will do, as no route gave only right results"
         if sound == [NCCL, IPC]:  # without NCCL, what CUDA IPC does not serve would take an unsound route
@@ -134,7 +134,7 @@ class Results:
         command = f"export {' '.join(words)}" if words else "none are needed"
         if not best:
             return f"{command}  # {reason}"
-        return f"{command}  # all algorithms then take the route {best!r}{' for CuPy arrays' * (best == IPC)}, {reason}"
+        return f"{command}  # all algorithms then take the route {best!r}, {reason}"
 
     def _best_route(self, routes: list[str]) -> tuple[str | None, str]:
         """Return the fastest of these routes on all ranks, and why. Without times, that is the first.
@@ -146,9 +146,6 @@ class Results:
             if result.seconds and entry.check in RANKED_BY and entry.ranks == self.all_ranks:
                 times.setdefault((entry.nbytes, entry.library, entry.check), {})[entry.route] = result.seconds
         by_mpi = next((route for route in (POINTERS, STAGED) if route in routes), routes[0])
-        for (_, library, _), row in times.items():
-            if library != "cupy" and by_mpi in row:
-                row[IPC] = row[by_mpi]  # CUDA IPC serves only CuPy arrays
         incomplete = {nbytes for (nbytes, _, _), row in times.items() if not row.keys() >= set(routes)}
         nbytes = max({nbytes for nbytes, _, _ in times} - incomplete, default=None)
         if nbytes is None:
@@ -156,7 +153,7 @@ class Results:
         seconds = dict.fromkeys(routes, 0.0)
         for (size, _, check), row in times.items():
             if size == nbytes:
-                default = NCCL if check == "auto" and NCCL in routes else by_mpi
+                default = NCCL if check == "auto" and NCCL in routes else IPC if IPC in routes else by_mpi
                 seconds = {route: total + row[route] for route, total in seconds.items() if row[route] <= row[default]}
         if not seconds:
             return None, f"each route is slower than the defaults for some call of {show_bytes(nbytes)}"

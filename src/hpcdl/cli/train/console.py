@@ -242,7 +242,7 @@ def header(run: RunState) -> str:
 
 def _describe_sums(run: RunState) -> str:
     """Describe for the header how the ranks' gradients are summed on the host, or sent between GPUs."""
-    from hpcdl.runtime.device import routes
+    from hpcdl.runtime.gpu import report
     from hpcdl.train.strategies.sync import SyncStrategy
 
     if run.device.is_host:
@@ -252,4 +252,4 @@ def _describe_sums(run: RunState) -> str:
     parts = (run.strategy.sums, run.strategy.layout) if isinstance(run.strategy, SyncStrategy) else ()
     algorithms = (getattr(part, "algorithm", None) for part in (*parts, run.config.mode))
     algorithm = next(filter(None, algorithms), "auto")
-    return f"collectives of GPU tensors {routes.describe(None, run.device, algorithm)}"
+    return f"collectives of GPU tensors {report.describe(None, run.device, algorithm)}"

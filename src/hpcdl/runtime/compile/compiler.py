@@ -21,14 +21,14 @@ from hpcdl.collectives.order import reordered
 from hpcdl.comm.check import Cargo
 from hpcdl.comm.position import Position
 from hpcdl.kernel.lines import NodeRoutine
-from hpcdl.runtime.compile import by_node, by_owner, messages, radix, relay, rounds
+from hpcdl.runtime.compile import by_node, by_owner, messages, radix, relay, rounds, slots
 from hpcdl.runtime.compile.buffer_layout import as_radix, divisor_of, pieces_by_peer, vectors_of
 from hpcdl.runtime.compile.messages import segment_between_nodes
 from hpcdl.runtime.compile.one_node import node_writer, routine_of
 from hpcdl.runtime.compile.pacing import Pacing
 from hpcdl.runtime.compile.script import Script, Vectors, whole_lines
 from hpcdl.runtime.compile.selection import can_piggyback, choose_algorithm, requested_algorithm, shares_memory
-from hpcdl.runtime.compile.signature import AUTO, Signature
+from hpcdl.runtime.compile.signature import AUTO, IN_GROUPS, Signature
 from hpcdl.runtime.compile.straggler_votes import Ballot
 from hpcdl.tuning import segments
 from hpcdl.tuning.coding import CODED_TYPES
@@ -256,8 +256,8 @@ def _reordered_algorithm(code: Code) -> Algorithm:
     return reordered(code.algorithm, code.position.switch_order, code.call.collective)
 
 
-def _rank_schedule(code: Code) -> RankSchedule:
-    """Return this rank's rounds of the call's algorithm, with no share for spared nodes."""
+def _rank_schedule(code: Code, rank: int) -> RankSchedule:
+    """Return a rank's rounds of the call's algorithm, with no share for spared nodes."""
     call = code.call
     position = code.position
     algorithm = _reordered_algorithm(code)
@@ -265,7 +265,7 @@ def _rank_schedule(code: Code) -> RankSchedule:
         algorithm = with_shares(algorithm, code.ballot.shares)
     ranks = range(position.size)
     full_span = Span(0, code.n)
-    return collectives.program(call.collective, algorithm, ranks, position.rank, full_span, call.root, call.edges)
+    return collectives.program(call.collective, algorithm, ranks, rank, full_span, call.root, call.edges)
 
 
 def _write_rounds(code: Code, vectors: Vectors) -> None:
@@ -274,15 +274,15 @@ def _write_rounds(code: Code, vectors: Vectors) -> None:
     size = code.position.size
     divisor = divisor_of(code.call, rank, size)
     messages.write(
-        code.script, _rank_schedule(code), _reordered_algorithm(code), vectors, rank, size, divisor, _pacing(code)
+        code.script, _rank_schedule(code, rank), _reordered_algorithm(code), vectors, rank, size, divisor, _pacing(code)
     )
 
 
 def _try_write_for_gpus(code: Code, vectors: Vectors) -> bool:
     """Write rounds that start all their messages at once, if that suits this GPU call. Return whether it did.
 
-    It always suits NCCL. Over MPI, with 3 to PEERS ranks, it suits sums in rank order on one node, which then take one
-    GPU kernel per round, and 16-bit floats, whose many small passes would each drain the GPU's pipeline.
+    It always suits NCCL and CUDA IPC. Over MPI, with 3 to PEERS ranks, it suits sums in rank order on one node, which
+    then take one GPU kernel per round, and 16-bit floats, whose many small passes would each drain the GPU's pipeline.
     """
     call = code.call
     rank = code.position.rank
@@ -290,15 +290,31 @@ def _try_write_for_gpus(code: Code, vectors: Vectors) -> bool:
     algorithm = _reordered_algorithm(code)
     adds_in_rank_order = algorithm.ordered and call.op is not None and len(code.position.nodes) == 1
     by_mpi = call.kind == "device" and 2 < size <= messages.PEERS
-    if call.kind != "nccl" and not (by_mpi and (adds_in_rank_order or widens(call.dtype, call.op))):
+    if call.kind not in IN_GROUPS and not (by_mpi and (adds_in_rank_order or widens(call.dtype, call.op))):
         return False
     max_message_bytes = messages.MESSAGE_BYTES if by_mpi else None
-    schedule = _rank_schedule(code)
+    schedule = _rank_schedule(code, rank)
     divisor = divisor_of(call, rank, size)
     node = code.position.node
-    imbalance = _lane_imbalance(code)
-    rounds.write(code.script, schedule, algorithm, vectors, rank, size, divisor, node, max_message_bytes, imbalance)
+    arguments = schedule, algorithm, vectors, rank, size, divisor, node, max_message_bytes, _lane_imbalance(code)
+    rounds.write(code.script, *arguments, slot_stripes=_stripes_for_slots(code) if call.kind == "ipc" else 0)
     return True
+
+
+def _stripes_for_slots(code: Code) -> int:
+    """Return how many stripes keep the longest message inside the largest node within `slots.ROUND_BYTES`."""
+    size = code.position.size
+    is_widened = widens(code.call.dtype, code.call.op) and size > 2 and not _reordered_algorithm(code).raw
+    nbytes = code.n * (4 if is_widened else code.script.itemsize)
+    if nbytes <= slots.ROUND_BYTES:
+        return 1
+    node = max(code.position.nodes, key=len)
+    schedules = [_rank_schedule(code, rank) for rank in node]
+    steps = [step for schedule in schedules for steps in (*schedule.reducing, *schedule.handing) for step in steps]
+    longest = max((step.span.size for step in steps if step.peer in node), default=0)
+    # A stripe has a piece of each rank's block. Blocks differ by an element, which is no reason for another piece.
+    blocks = max(1, -(-(longest - size) * size // code.n))
+    return -(-nbytes * blocks // (size * slots.ROUND_BYTES))
 
 
 def _lane_imbalance(code: Code) -> int:
@@ -315,7 +331,7 @@ def _write_pairwise(code: Code) -> None:
     """Write a gather, scatter or all-to-all, in which each piece goes straight to its rank."""
     rank = code.position.rank
     size = code.position.size
-    write = rounds.write_pairwise if code.call.kind == "nccl" else messages.write_pairwise
+    write = rounds.write_pairwise if code.call.kind in IN_GROUPS else messages.write_pairwise
     write(code.script, *pieces_by_peer(code.call, code.n, rank, size), rank, size)
 
 

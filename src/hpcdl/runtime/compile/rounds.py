@@ -10,8 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-from hpcdl.arrays.vector import segments
-from hpcdl.collectives import Algorithm, Copy, RankSchedule, Reduce, Send, Span, overlap
+from hpcdl.collectives import Algorithm, Copy, RankSchedule, Reduce, Round, Send, Span, overlap
 from hpcdl.kernel.instructions import SCRATCH, Operand
 from hpcdl.kernel.lines import Irecv, Isend, Post
 from hpcdl.runtime.compile import groups
@@ -43,17 +42,21 @@ def write(
     node: Collection[int],
     message_bytes: int | None = None,
     imbalance: int = 1,
+    *,
+    slot_stripes: int = 0,
 ) -> None:
     """Append a rank's schedule for a GPU: the rounds that reduce, then those that distribute the result.
 
-    `node` holds the ranks of its node. MPI's messages are cut at `message_bytes`. Without it they are NCCL's: whole,
-    and aligned as far as possible. A rank may receive `imbalance` times its even part, so there are as many stripes.
+    `node` holds the ranks of its node. MPI's messages are cut at `message_bytes`. Without it they are whole, and
+    aligned as far as possible. A rank may receive `imbalance` times its even part, so there are as many stripes.
+    For CUDA IPC there are at least `slot_stripes`, and each is distributed as soon as it is reduced.
     """
     finished, final = schedule.finished, vectors.target
     longest = message_bytes or max(1, 4 * script.itemsize * vectors.n)
     alignment = 1 if message_bytes else groups.MESSAGE_ALIGNMENT
+    output_span = overlap(finished, vectors.target_span)
+    writer = None
     if script.op is not None:
-        output_span = overlap(finished, vectors.target_span)
         if output_span.size < finished.size:
             first = finished.lo - finished.lo % alignment
             final = script.reserve(finished.hi - first, first=first)
@@ -61,33 +64,42 @@ def write(
         input_only_peers: Collection[int] = node if algorithm.all_lanes else ()
         if algorithm.raw or size == 2:
             input_only_peers = range(size)
-        writer = WholeRoundWriter(
-            script,
-            vectors,
-            final,
-            rank,
-            divisor,
-            () if algorithm.own else input_only_peers,
-            algorithm.ordered,
-            alignment,
-        )
-        stripes = min(MAX_STRIPES, -(-vectors.n * script.itemsize // STRIPE_BYTES))
-        if message_bytes and algorithm.ordered:
-            stripes = -(-vectors.n * script.itemsize // (size * STREAMED_MESSAGES * message_bytes))
-        stripes = max(stripes, min(imbalance, MAX_STRIPES, vectors.n * script.itemsize // SHORTEST_STRIPE_BYTES))
-        for number in range(stripes):
-            stripe = Stripe(number, stripes, -(-vectors.n // (size * stripes)), max(1, longest // writer.itemsize))
+        input_only_peers = () if algorithm.own else input_only_peers
+        writer = WholeRoundWriter(script, vectors, final, rank, divisor, input_only_peers, algorithm.ordered, alignment)
+    stripes = min(MAX_STRIPES, -(-vectors.n * script.itemsize // STRIPE_BYTES))
+    if message_bytes and algorithm.ordered:
+        stripes = -(-vectors.n * script.itemsize // (size * STREAMED_MESSAGES * message_bytes))
+    stripes = max(
+        stripes, min(imbalance, MAX_STRIPES, vectors.n * script.itemsize // SHORTEST_STRIPE_BYTES), slot_stripes
+    )
+    block = -(-vectors.n // (size * max(1, stripes)))
+    for number in range(stripes):
+        if writer is not None:
+            stripe = Stripe(number, stripes, block, max(1, longest // writer.itemsize))
             writer.write_stripe(schedule.reducing, finished, stripe)
             writer.release_all()
+        if slot_stripes:
+            stripe = Stripe(number, stripes, block, max(1, longest // script.itemsize))
+            _write_handing(script, schedule.handing, final, vectors.target, stripe, alignment)
+    if writer is not None:
         script.move(vectors.target.operand(output_span.lo), (final.operand(output_span.lo),), output_span.size)
-    for steps in schedule.handing:
+    if not slot_stripes:
+        whole = Stripe(0, 1, block, max(1, longest // script.itemsize))
+        _write_handing(script, schedule.handing, final, vectors.target, whole, alignment)
+
+
+def _write_handing(
+    script: Script, handing: Iterable[Round], final: Region, target: Region, stripe: Stripe, alignment: int
+) -> None:
+    """Append the rounds that distribute a stripe of the result. This rank sends from `final`."""
+    for steps in handing:
         script.begin_round()
-        receives = [(Irecv, vectors.target, step) for step in steps if not isinstance(step, Send)]
+        receives = [(Irecv, target, step) for step in steps if not isinstance(step, Send)]
         sends = [(Isend, final, step) for step in steps if isinstance(step, Send)]
         posted = [
             message
             for kind, region, step in (*receives, *sends)
-            for piece in segments(step.span, max(1, longest // script.itemsize))
+            for piece in stripe.cut(step.span)
             for message in _post_aligned(script, kind, region, piece, step.peer, alignment)
         ]
         script.wait(posted)
@@ -243,14 +255,13 @@ class WholeRoundWriter(ReductionWriter[Region]):
                     for scratch in (total, term)
                     if scratch in self._allocated and scratch.wide == self._adds_in_float32
                 )
-                if is_last and not self._adds_in_float32 and (is_final or self._result_as_scratch):
+                if is_last and (is_final or self._result_as_scratch):
                     total = self._final if is_final else self._result_as_scratch or total
                 elif (total := next(usable, self._source)) is self._source:
                     allocated.append(total := self._allocate(run, wide=self._adds_in_float32))
                 divisor = self._divisor if is_last and is_final else 1
                 script.move(total.operand(run.lo), (first.operand(run.lo), second.operand(run.lo)), run.size, divisor)
             if is_final:
-                script.move(self._final.operand(run.lo), (total.operand(run.lo),), run.size)
                 self._release(allocated)
             self._record_use(run, None if is_final else total, len(terms))
 

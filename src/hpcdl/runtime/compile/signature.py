@@ -20,6 +20,8 @@ AUTO = catalogue.AUTO
 ROOTED = ("reduce", "broadcast", "gather", "scatter", "gatherv", "scatterv")
 ELEMENTWISE = frozenset(("allreduce", "reduce", "broadcast", "scan", "exscan"))
 """The collectives in which an element of the result depends only on the same element of the inputs."""
+IN_GROUPS = ("nccl", "ipc")
+"""The kinds of plan whose messages start and end in groups; see groups.py."""
 
 
 class Counts(NamedTuple):
@@ -73,8 +75,8 @@ class Signature(NamedTuple):
     kind: str
     """Where the arrays lie: "private", "shared" (at the same place of node-shared memory), "device", or "mixed".
 
-    A rank first assumes that all ranks have its kind. If the check finds otherwise, all switch to "mixed", which uses
-    messages only: slower, and never wrong. "nccl" is the plan for device arrays whose messages NCCL carries.
+    A rank first assumes that all ranks have its kind. If the check finds otherwise, all switch to "device" if any has
+    that, and else to "mixed". Both use messages only. The kinds IN_GROUPS are plans for device arrays on those routes.
     """
 
     @property

@@ -24,9 +24,8 @@ from hpcdl.runtime.call import rejoin, start_bound, start_failing, steps_of
 from hpcdl.runtime.compile.signature import writer_named
 from hpcdl.runtime.counts.shortcut import exchange_name
 from hpcdl.runtime.deferred import when_open
-from hpcdl.runtime.device import routes
-from hpcdl.runtime.device.turn import Turn
 from hpcdl.runtime.execution import Execution
+from hpcdl.runtime.gpu.turn import Turn
 from hpcdl.runtime.plan import NAMELESS, Steps, Work
 
 
@@ -205,21 +204,23 @@ def _nonblocking_steps(
 def _nonblocking_transfer(
     channel: Channel, operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]
 ) -> Steps:
-    """Move the data under the tag of the exchange of lengths, by NCCL if all ranks can use it. Return the result."""
+    """Move the data under the tag of the exchange of lengths. Return the result."""
     counts = pieces.agreed_counts()
     number = operation[NUMBER]
 
     def prepare() -> tuple[Arrays, Execution]:
-        """Check the arguments against the exchanged lengths, and set up the transfer, by NCCL if this rank can."""
+        """Check the arguments against the exchanged lengths, and set up the transfer."""
         pieces.validate()
         arrays = get_arrays()
-        if arrays.turn is not None:
-            arrays.algorithm = pieces.algorithm
-            arrays.nccl = routes.offer(channel, arrays.turn.device, pieces.algorithm)
-        return compile_transfer(arrays, "device" if arrays.nccl else "mixed")
+        if arrays.turn is None:
+            return compile_transfer(arrays, "mixed")
+        arrays.offer_route(channel, pieces.algorithm, vector_bytes=0)
+        return compile_transfer(arrays, "device")
 
     def compile_transfer(arrays: Arrays, kind: str) -> tuple[Arrays, Execution]:
         """Compile the transfer for this kind of memory: "device", or "mixed" for plain messages, which suit any."""
+        if kind == "mixed" and arrays.turn is not None:
+            arrays.offer.beside_host_arrays()
         compiled = arrays.compile(channel, pieces.collective, None, pieces.algorithm, pieces.root, counts, kind)
         operation[ABOUT], _ = compiled.nonblocking_header
         return arrays, Execution(channel, "i", compiled, (arrays.x.host, arrays.target.host), arrays)
@@ -228,14 +229,14 @@ def _nonblocking_transfer(
     try:
         if pieces.turn is not None:
             yield from pieces.turn.wait_for_turn(channel.check_errors)
-        (arrays, execution), same_route = yield from call_and_compare(
-            channel, number, prepare, lambda prepared: bool(prepared[0].nccl)
+        (arrays, execution), same_kind = yield from call_and_compare(
+            channel, number, prepare, lambda prepared: prepared[0].turn is not None
         )
-        if not same_route:
+        if not same_kind:
             arrays, execution = yield from call_on_all_ranks(
                 channel, number, partial(compile_transfer, arrays, "mixed")
             )
-        yield from execution.prepare(operation)
+        yield from execution.prepare(operation, is_agreed=not same_kind)
         yield from execution.run((yield from channel.tag(number)))
         return pieces.user_result(arrays.result())
     except BaseException as error:

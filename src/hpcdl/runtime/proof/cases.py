@@ -16,6 +16,7 @@ from hpcdl.errors import UnsupportedArrayError
 from hpcdl.runtime.compile.messages import SEGMENT_BYTES
 from hpcdl.runtime.compile.rounds import STRIPE_BYTES
 from hpcdl.runtime.compile.signature import Counts, Signature, share
+from hpcdl.runtime.compile.slots import ROUND_BYTES
 from hpcdl.runtime.proof.prove import prove
 from hpcdl.tuning import table
 
@@ -45,9 +46,12 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
         calls += [(LONG, FLOAT_SUM, False, ""), (LONG, WIDENED, True, "")]
         # Longer vectors are reduced in stripes. The two writers begin that at different lengths.
         calls += [(size * SEGMENT_BYTES + 1, WIDENED, False, "mixed"), (STRIPE_BYTES // 2 + 1, WIDENED, False, "nccl")]
+        calls.append((size * ROUND_BYTES // 2 + 1, WIDENED, False, "ipc"))
     for length, (dtype, op), has_out, only_kind in calls:
         for kind, options in _configurations(nodes, may_be_shared=collective == "allreduce" and not has_out):
             if only_kind and (only_kind != kind or collective not in REDUCING or "device" in refused):
+                continue
+            if kind == "ipc" and not only_kind:  # it has the script of "nccl", but for its stripes
                 continue
             template = Signature(collective, dtype, (length,), None, op, algorithm, root, None, kind)
             positions = [Position(rank, nodes, **options) for rank in range(size)]
@@ -72,7 +76,8 @@ def _configurations(nodes: Nodes, *, may_be_shared: bool) -> list[tuple[str, dic
     if len(nodes) > 1:
         order = tuple(rank for node in (*nodes[1::2], *nodes[::2]) for rank in node)  # two switches, cabled in turn
         configurations += [("private", {"over_tcp": False}), ("private", {"switch_order": order})]
-    return [*configurations, ("mixed", {}), ("device", {}), ("nccl", {})]
+    by_ipc: list[tuple[str, dict[str, Any]]] = [("ipc", {})] if max(map(len, nodes)) > 1 else []
+    return [*configurations, ("mixed", {}), ("device", {}), ("nccl", {}), *by_ipc]
 
 
 def _as_list(call: Signature) -> Signature:

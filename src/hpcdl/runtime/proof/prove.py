@@ -81,10 +81,11 @@ def forms_of(codes: Sequence[Code]) -> Iterator[Form]:
     elif kind == "nccl":
         for name, address in (("NCCL's groups", 0), ("NCCL's groups on unaligned arrays", codes[0].script.itemsize)):
             yield Form(name, [_as_groups(code.script, address) for code in codes])
-    else:  # "mixed" is for ranks with different kinds of arrays, so it must suit both
+    elif kind == "ipc":
+        yield Form("the groups of CUDA IPC", [_as_groups(code.script, 0) for code in codes])
+    else:  # these also serve ranks with different kinds of arrays, so they must suit both
         yield Form("a script on GPUs", [_listing(code.script, code.script.lines) for code in codes])
-        if kind == "mixed":
-            yield Form("a script on the host", [without_check(code.script) for code in codes])
+        yield Form("a script on the host", [without_check(code.script) for code in codes])
 
 
 def _host_forms(codes: Sequence[Code]) -> Iterator[Form]:

@@ -6,14 +6,19 @@ Downloads and uploads have a stream each, so that both directions of PCIe and th
 
 from __future__ import annotations
 
-from collections import deque
-from typing import Any, Protocol
+import os
+from abc import ABC, abstractmethod
+from collections import Counter, deque
+from collections.abc import Iterable
+from typing import Any
 
 from mpi4py import MPI
 
 from hpcdl.arrays.device import Device, Event
 from hpcdl.arrays.host import DeviceMemory
 from hpcdl.arrays.pinned import Piece, Pool
+from hpcdl.comm.channel import Channel
+from hpcdl.kernel.lines import Isend, Post
 
 PIECES = 2
 """The pinned buffers that a lane may hold: while MPI transfers one, the next is copied."""
@@ -34,25 +39,61 @@ class DeviceMessage:
         self.sends = sends
 
 
-class Lane(Protocol):
-    """A queue of messages to or from one peer, which complete in order.
+class Lanes:
+    """The lanes of one run. All advance while one is awaited, since its peer may be waiting for another."""
 
-    `StagedSends`, `StagedReceives` and `PointerLane` below implement it on `MpiLane`, and `IpcLane` in ipc_lane.py.
-    `_Lanes._new_lane` in by_mpi.py chooses.
-    """
+    def __init__(self, channel: Channel, device: Device, tag: int, *, by_pointers: bool) -> None:
+        self._channel = channel
+        self._device = device
+        self._tag = tag
+        self._by_pointers = by_pointers
+        self._lanes: dict[tuple[int, type], Lane] = {}
+        self._active: dict[Lane, None] = {}
+        self.latest_event = LatestEvent(device)
 
-    def post(self, message: DeviceMessage) -> None:
-        """Queue a message without blocking: `MpiLane.post`, or `IpcLane.post`. `advance` starts it."""
+    def post(self, post: Post, memory: DeviceMemory) -> DeviceMessage:
+        """Add a message to the lane for its peer and direction, which is made at first use, and return it."""
+        message = DeviceMessage(memory, post.lo, post.hi, sends=isinstance(post, Isend))
+        lane = self._lanes.get((post.peer, type(post)))
+        if lane is None:
+            ends = self._device, self._channel.wire, post.peer, self._tag, self.latest_event
+            staged_lane = StagedSends if message.sends else StagedReceives
+            lane = PointerLane(*ends) if self._by_pointers else staged_lane(*ends, self._channel.pinned)
+            self._lanes[post.peer, type(post)] = lane
+        lane.post(message)
+        self._active[lane] = None
+        return message
 
     def advance(self) -> bool:
-        """Start and complete queued messages without blocking. Return whether all are complete.
+        """Advance all lanes without blocking. Return whether all messages are complete."""
+        if self._active:
+            with self._device.using_stream(self._device.communication_stream()):
+                for lane in [*self._active]:
+                    if lane.advance():
+                        del self._active[lane]
+        return not self._active
 
-        On the staged route, `StagedSends.advance` and `StagedReceives.advance` reach MPI by `MpiLane._start`.
-        """
+    def is_done(self, message: DeviceMessage) -> bool:
+        """Advance all lanes, and return whether this message is complete."""
+        self.advance()
+        if not message.done:
+            os.sched_yield()  # polling is slow, and a peer may need this core
+        return message.done
 
 
-class MpiLane:
-    """The base of the lanes whose messages MPI carries."""
+def staged_bytes(posts: Iterable[Post]) -> int:
+    """Return the pinned memory that a round of staged messages needs. A lane holds at most PIECES buffers."""
+    counts = Counter[tuple[int, type]]()
+    nbytes = 0
+    for post in posts:
+        counts[post.peer, type(post)] += 1
+        if counts[post.peer, type(post)] <= PIECES:
+            nbytes += post.hi - post.lo
+    return nbytes
+
+
+class Lane(ABC):
+    """A queue of messages to or from one peer, which complete in order."""
 
     def __init__(self, device: Device, wire: MPI.Comm, peer: int, tag: int, latest_event: LatestEvent) -> None:
         self._device = device
@@ -68,6 +109,10 @@ class MpiLane:
         message.event = self._latest_event.event()
         self._waiting.append(message)
 
+    @abstractmethod
+    def advance(self) -> bool:
+        """Start and complete queued messages without blocking. Return whether all are complete."""
+
     def _start(self, message: DeviceMessage, buffer: object) -> None:
         """Start a message's Isend or Irecv on `buffer`: pinned host memory, or GPU memory for a CUDA-aware MPI."""
         data: Any = [buffer, message.hi - message.lo, MPI.BYTE]
@@ -78,7 +123,7 @@ class MpiLane:
         self._in_flight.append(message)
 
 
-class PointerLane(MpiLane):
+class PointerLane(Lane):
     """A lane that passes device pointers to a CUDA-aware MPI, which knows nothing of streams."""
 
     def advance(self) -> bool:
@@ -110,7 +155,7 @@ class LatestEvent:
         self._event = None
 
 
-class StagedLane(MpiLane):
+class StagedLane(Lane):
     """The base of the lanes that copy each message through pinned host memory."""
 
     def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent, pool: Pool) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Generator
 from typing import Any, NamedTuple
 
 from hpcdl.arrays.device import Device
-from hpcdl.arrays.nccl import Communicator
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.agreement import max_over_ranks
 from hpcdl.comm.channel import Channel
@@ -15,9 +14,10 @@ from hpcdl.diagnostics.record import now
 from hpcdl.kernel.lines import Irecv, Isend
 from hpcdl.runtime.compile.messages import MESSAGE_BYTES
 from hpcdl.runtime.compile.script import NOT_WIDENED, OUT, Script, X
-from hpcdl.runtime.device.by_mpi import MpiTransfer
-from hpcdl.runtime.device.nccl_launch import Launches, NcclProgram
-from hpcdl.runtime.device.turn import on_communication_stream
+from hpcdl.runtime.gpu.mpi import MpiTransport
+from hpcdl.runtime.gpu.nccl.library import Communicator
+from hpcdl.runtime.gpu.nccl.transport import Launches, NcclProgram
+from hpcdl.runtime.gpu.turn import on_communication_stream
 from hpcdl.runtime.plan import Steps
 
 TIMED_BYTES = 8 << 20
@@ -98,8 +98,7 @@ def _exchanges(
     script.wait(range(script.messages))
     script.sent_bytes = 0  # they are not the user's
     launches = Launches(NcclProgram(script, [], addresses=(0, 0)), device, x, out)
-    staged = MpiTransfer(script, channel, device, x, out, None)
-    staged.is_cuda_aware = False
+    staged = MpiTransport(channel, script, device, x, out, by_pointers=False)
 
     def by_nccl() -> Steps:
         """Launch the exchange by NCCL, as steps that wait for nothing."""

@@ -29,6 +29,8 @@ COMPLEX_PARTS = {"complex64": "float32", "complex128": "float64"}
 """NCCL has no complex numbers, so it adds their parts."""
 
 NOT_INSTALLED = "nccl4py is not installed"
+SHARED_GPU_REMEDY = "give each rank a GPU of its own, or with NCCL 2.30 or newer set NCCL_MULTI_RANK_GPU_ENABLE=1"
+"""hpcdl does not set it: NCCL calls it experimental, and may hang with more than two ranks on a GPU."""
 AFTER_FAILURE = "continue with a new communicator, as from comm.Dup(), or avoid NCCL with HPCDL_NCCL=0"
 WHEELS = "nvidia-nccl-cu12", "nvidia-nccl-cu13"
 """Both install the same file, nvidia/nccl/lib/libnccl.so.2, so either overwrites the other."""

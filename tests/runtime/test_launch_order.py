@@ -1,4 +1,4 @@
-"""The agreement on one order of NCCL's launches, with simulated ranks whose launches block until all have come."""
+"""The agreement on one order of launches, with simulated ranks whose launches block until all have come."""
 
 import random
 from collections import Counter, defaultdict
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.ranks(2)  # importing hpcdl.runtime starts MPI
 RANKS = 4
 
 
-def simulate(nccl_order, monkeypatch, dice):
+def simulate(order, monkeypatch, dice):
     """Start calls of overlapping groups in any order, and deliver their exchanges late. Return each rank's launches."""
     groups = [dice.sample(range(RANKS), dice.randint(2, RANKS)) for _ in range(dice.randint(2, 6))]
     given, exchanges, launched = defaultdict(dict), Counter(), [[] for _ in range(RANKS)]
@@ -27,8 +27,8 @@ def simulate(nccl_order, monkeypatch, dice):
     def is_blocked(rank):
         return any(call not in launched[peer] for call in launched[rank][-1:] for peer in groups[call])
 
-    monkeypatch.setattr(nccl_order, "max_over_ranks", max_over_ranks)
-    orders, tickets = [nccl_order._Order() for _ in range(RANKS)], [[] for _ in range(RANKS)]
+    monkeypatch.setattr(order, "max_over_ranks", max_over_ranks)
+    orders, tickets = [order._Order() for _ in range(RANKS)], [[] for _ in range(RANKS)]
     unstarted = [[call for call, group in enumerate(groups) if rank in group] for rank in range(RANKS)]
     late_rank, late_call = dice.choice(groups[0]), 0  # it starts that call only after its others have been launched
     for _ in range(3000):
@@ -41,12 +41,13 @@ def simulate(nccl_order, monkeypatch, dice):
             own = SimpleNamespace(
                 rank=rank, key=str(sorted(groups[call])), interrupted=False, check_errors=lambda: None
             )
-            monkeypatch.setattr(nccl_order, "_order", orders[rank])
+            monkeypatch.setattr(order, "_order", orders[rank])
 
             def launch(_, mine=launched[rank], call=call):
                 mine.append(call)
+                yield from ()
 
-            tickets[rank].append(nccl_order.Ticket(own, call, None, launch, failed=False))
+            tickets[rank].append(order.Ticket(own, call, launch))
         elif tickets[rank]:
             dice.choice(tickets[rank]).Test()
         if sum(map(len, launched)) == sum(map(len, groups)):
@@ -56,30 +57,30 @@ def simulate(nccl_order, monkeypatch, dice):
 
 @pytest.mark.thorough
 def test_calls_of_overlapping_groups_are_launched_in_one_order(comm, monkeypatch):
-    from hpcdl.runtime.device import nccl_order
+    from hpcdl.runtime.gpu import order
 
-    monkeypatch.setattr(nccl_order, "in_flight", {})
-    monkeypatch.setattr(nccl_order, "engine", SimpleNamespace(idle=False))
+    monkeypatch.setattr(order, "in_flight", {})
+    monkeypatch.setattr(order, "engine", SimpleNamespace(idle=False))
     for seed in range(comm.rank, 300, comm.size):
-        launched = simulate(nccl_order, monkeypatch, random.Random(seed))
+        launched = simulate(order, monkeypatch, random.Random(seed))
         for mine in launched:
             for theirs in launched:
                 assert [call for call in mine if call in theirs] == [call for call in theirs if call in mine], seed
 
 
 def test_ctrl_c_leaves_no_call_locked(comm, monkeypatch):
-    from hpcdl.runtime.device import nccl_order
+    from hpcdl.runtime.gpu import order
 
     def max_over_ranks(channel, tag, values):
         yield SimpleNamespace(Test=lambda: has_peer)
         return values
 
-    monkeypatch.setattr(nccl_order, "max_over_ranks", max_over_ranks)
-    monkeypatch.setattr(nccl_order, "in_flight", {})
-    monkeypatch.setattr(nccl_order, "engine", SimpleNamespace(idle=False))
+    monkeypatch.setattr(order, "max_over_ranks", max_over_ranks)
+    monkeypatch.setattr(order, "in_flight", {})
+    monkeypatch.setattr(order, "engine", SimpleNamespace(idle=False))
     has_peer, launched = False, []
-    ticket = nccl_order.Ticket(SimpleNamespace(key="", interrupted=False), 0, None, launched.append, failed=False)
+    ticket = order.Ticket(SimpleNamespace(key="", interrupted=False), 0, lambda failed: launched.append(failed) or ())
     with interrupted_after_a_lock():
         ticket.Test()
     has_peer = True
-    assert ticket.Test() and launched == [False] and not nccl_order.in_flight
+    assert ticket.Test() and launched == [False] and not order.in_flight

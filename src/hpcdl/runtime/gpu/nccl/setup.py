@@ -13,9 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcdl import settings
-from hpcdl.arrays import nccl
 from hpcdl.arrays.device import Device
-from hpcdl.arrays.nccl import BYTE, ID_BYTES, Communicator
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.agreement import max_over_ranks, texts_of_all
 from hpcdl.comm.channel import Channel
@@ -23,9 +21,12 @@ from hpcdl.comm.libfabric import plugin_advice
 from hpcdl.comm.pending import kept_on_error
 from hpcdl.comm.progress import poll_until
 from hpcdl.kernel.instructions import NUMBERED_TAGS
-from hpcdl.runtime.device.nccl_order import Ticket
-from hpcdl.runtime.device.nccl_speed import MUCH_SLOWER, PLUGIN, SLOW, speeds_if_slower
-from hpcdl.runtime.device.nccl_watch import WatchedCommunicator
+from hpcdl.runtime.gpu.nccl import library as nccl
+from hpcdl.runtime.gpu.nccl.library import BYTE, ID_BYTES, Communicator
+from hpcdl.runtime.gpu.nccl.speed import MUCH_SLOWER, PLUGIN, SLOW, speeds_if_slower
+from hpcdl.runtime.gpu.nccl.transport import after_other_streams
+from hpcdl.runtime.gpu.nccl.watch import WatchedCommunicator
+from hpcdl.runtime.gpu.order import Once
 from hpcdl.runtime.plan import Steps
 from hpcdl.utils.logs import warn
 
@@ -34,7 +35,7 @@ PATTERN_BYTES = 256 << 10
 """The length of a test pattern: enough for NCCL to use its protocol for long messages."""
 NAP_S = 2e-4
 SILENT = "NCCL did not answer"
-SHARED_GPU = "several ranks share a GPU, which NCCL refuses"
+SHARED_GPU = "several ranks share a GPU"
 HIDDEN_GPUS = "NCCL must see all GPUs of a node: use --gpus-per-node, or add --gpu-bind=none to --gpus-per-task"
 
 
@@ -68,32 +69,27 @@ class Connection:
     outcome: Outcome | None = None
     is_forced = is_required = False
     """Whether any rank has HPCDL_NCCL=1 or require, and whether any has require. Known with the outcome."""
-    _ticket: Ticket | None = None
 
     def __init__(self, channel: Channel, device: Device) -> None:
         self._channel = channel
         self.device = device
-        self._lock = threading.Lock()
+        self._once = Once(channel, SETUP_TAG, self._connect)
 
-    def connected(self) -> Generator[Any, None, Outcome]:
-        """Set up NCCL at first use, yielding until that ends, and return its communicator or why it failed.
+    def connected(self) -> Steps:
+        """Yield until the set-up has ended. Concurrent calls share it."""
+        return self._once.ended()
 
-        Concurrent calls share one set-up.
-        """
-        if self.outcome is None:
-            with self._lock:
-                if self._ticket is None:
-                    self._ticket = Ticket(self._channel, SETUP_TAG, None, self._connect, failed=False)
-            yield from self._ticket.launched()
-        assert self.outcome is not None
-        return self.outcome
+    def problem(self, *, is_forced: bool) -> str | None:
+        """Return why calls do not use NCCL; "" if they do, and None before the set-up has ended."""
+        return None if self.outcome is None else self.outcome.why_unused(forced=is_forced or self.is_forced)
 
-    def _connect(self, _: bool) -> Steps:
+    def _connect(self) -> Steps:
         """Set `outcome`. Reuse that of the same processes and GPU if all ranks hold it intact, with equal tokens.
 
         Otherwise connect, test and time NCCL.
         """
         channel = self._channel
+        yield from after_other_streams(channel, None)
         key = (self._channel.members, self.device.index)
         outcome = outcomes.get(key)
         token = outcome.token if outcome and not (outcome.communicator and outcome.communicator.has_failed()) else 0
@@ -120,7 +116,7 @@ class Connection:
             cause, text = SLOW, f"{outcome.slowness}. {consequence}"
         elif outcome.problem and not self.is_required and (settings.NCCL or outcome.problem != nccl.NOT_INSTALLED):
             cause = outcome.problem
-            text = f"GPU arrays travel by MPI, which can be many times slower than NCCL: {cause}"
+            text = f"GPU arrays travel without NCCL, which can be many times slower: {cause}"
         else:
             return
         if self._channel.rank == 0 and cause not in reported:
@@ -210,6 +206,15 @@ def load(device: Device | None) -> Any:
     return nccl.load()
 
 
+def remedy(problem: str) -> str:
+    """Return a reason for not using NCCL, with the remedy appended if the reason does not contain one."""
+    if problem.endswith(nccl.NOT_INSTALLED):
+        return f"{problem}: pip install 'hpcdl[nccl]'"
+    if problem.endswith(SLOW):
+        return f"{problem}: {plugin_advice()}"
+    return f"{problem}: {nccl.how_to_install()}" if "does not load" in problem else problem
+
+
 def _summary(problems: list[str]) -> str:
     """Return one line for the ranks' problems. A time-out is named only if no rank has an error, its likely cause."""
     first = min(filter(None, problems), key=lambda problem: problem.startswith(SILENT))
@@ -219,7 +224,7 @@ def _summary(problems: list[str]) -> str:
 def _diagnosis(error: str) -> str:
     """Return the problem that an error of NCCL's stands for, with the remedy if it is a known one."""
     if "duplicate gpu" in error.lower() or "same gpu" in error.lower():
-        return SHARED_GPU
+        return f"{SHARED_GPU}: {nccl.SHARED_GPU_REMEDY}"
     hint = f". {HIDDEN_GPUS}" if "invalid device ordinal" in error else ""
     return nccl.failure("", error) + hint
 

@@ -16,12 +16,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from hpcdl import settings
-from hpcdl.arrays import nccl
 from hpcdl.arrays.device import Device, Event
 from hpcdl.comm.channel import Channel
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.job_abort import report
 from hpcdl.diagnostics.record import copied
+from hpcdl.runtime.gpu.nccl import library as nccl
 from hpcdl.utils.logs import host
 
 POLL_S = 0.5

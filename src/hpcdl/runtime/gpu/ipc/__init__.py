@@ -1,0 +1,1 @@
+"""Send GPU arrays inside a node through slots that CUDA IPC maps. Start at transport.py."""

@@ -1,0 +1,1 @@
+"""Send GPU arrays by NCCL. Start at transport.py."""
