@@ -22,6 +22,7 @@
 #include <random>
 #include <string>
 #include <thread>
+#include <utility>
 #include <vector>
 
 #include "fault_switch.h"
@@ -48,6 +49,9 @@ thread_local int current = 0;
 thread_local int context = -1;  // the device whose context is current: none before the first call that needs one
 thread_local bool has_chosen = false;  // whether this thread has set its device, or allocated on it
 thread_local int last_error = 0;
+enum { global_mode = 0, relaxed_mode = 2 };
+thread_local int capture_mode = global_mode;
+bool has_spoilt_a_capture = false;
 
 enum { waits, kernels, downloads, uploads, bytes_down, bytes_up, pinned_bytes, calls, contexts, kinds };  // as in fakecuda.py
 std::atomic<long> counts[kinds];
@@ -397,6 +401,7 @@ API int cudaEventSynchronize(Event *event) {
 }
 API int cudaEventQuery(Event *event) {
     LOCKED;
+    for (Stream *stream : streams) has_spoilt_a_capture |= stream->capturing && capture_mode != relaxed_mode;
     Task task = event->last;
     bool is_first = task && !task->done && !task->polled;
     if (is_first) counts[waits]++, task->polled = true;
@@ -434,6 +439,7 @@ std::function<void()> bind_for_torch(const Function &function, void **params) {
 
 }  // namespace
 
+API int cuThreadExchangeStreamCaptureMode(int *mode) { return std::swap(*mode, capture_mode), ok; }
 API int cuGetErrorName(int status, const char **name) { return *name = cudaGetErrorName(status), ok; }
 API int cuGetErrorString(int status, const char **text) { return *text = cudaGetErrorString(status), ok; }
 API int cuModuleLoadData(void **result, const char *path) {  // nvrtc.cpp gives a path for a "cubin"
@@ -463,9 +469,10 @@ API int cuLaunchKernel(void *function, unsigned blocks, unsigned, unsigned, unsi
 API long fakecuda_count(int which) { return counts[which]; }
 API int fakecuda_context() { return context; }
 API void fakecuda_forget_contexts() { counts[contexts] = 0; }
-API void fakecuda_capture(void *stream, int on) {
+API int fakecuda_capture(void *stream, int on) {
     LOCKED;
     stream_of(stream)->capturing = on;
+    return std::exchange(has_spoilt_a_capture, false);
 }
 API void fakecuda_arm(int fault, long n) {
     LOCKED;

@@ -65,12 +65,13 @@ def broken_ipc(how):
 
 @contextmanager
 def capturing(stream):
-    """Let a stream say that it is being captured into a graph."""
+    """Let a stream say that it is being captured into a graph. As in CUDA, another thread's poll can spoil that."""
     library().fakecuda_capture(ctypes.c_void_p(stream.ptr), 1)
     try:
         yield
     finally:
-        library().fakecuda_capture(ctypes.c_void_p(stream.ptr), 0)
+        is_spoilt = library().fakecuda_capture(ctypes.c_void_p(stream.ptr), 0)
+    assert not is_spoilt, "an event was polled during the capture, by a thread whose capture mode is not relaxed"
 
 
 def ipc_allocations():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -136,6 +137,49 @@ def test_an_array_of_another_library_is_reduced_in_its_own_memory(
     cupy.cuda.get_current_stream().synchronize()
     assert hpcdl.allreduce(foreign, comm) is foreign
     assert (read(foreign.memory) == comm.size).all()
+
+
+class OnItsOwnStream(Foreign):
+    """As a JAX array: only DLPack says that it is still being computed."""
+
+    def __init__(self, library: Library, cupy: Any, n: int) -> None:
+        self._stream = cupy.cuda.Stream(non_blocking=True)
+        with self._stream:
+            library.work()
+            super().__init__(library.ones(n) * 3, read_only=True)
+        self.__cuda_array_interface__["stream"] = None
+        self.__dlpack_device__ = self.memory.__dlpack_device__
+
+    def __dlpack__(self, **options: Any) -> Any:
+        with self._stream:
+            return self.memory.__dlpack__(**options)
+
+
+@pytest.mark.parametrize("n", [6, 70_000])
+def test_an_array_of_another_library_is_read_after_that_librarys_kernels(
+    comm: MPI.Intracomm, cupy_library: Library, cupy: Any, n: int
+) -> None:
+    out = hpcdl.allreduce(OnItsOwnStream(cupy_library, cupy, n), comm, out=cupy_library.ones(n))
+    assert (read(out) == 3 * comm.size).all()
+    with pytest.raises(hpcdl.UnsupportedArrayError, match="read-only"):
+        hpcdl.allreduce(OnItsOwnStream(cupy_library, cupy, n), comm)
+
+
+def test_a_call_that_advances_during_a_capture_does_not_spoil_it(
+    comm: MPI.Intracomm, cupy_library: Library, cupy: Any, fakecuda: Any
+) -> None:
+    x, stream = cupy_library.ones(70_000), cupy.cuda.Stream(non_blocking=True)
+    hpcdl.allreduce(x, comm)
+    if comm.rank == 0:
+        work = hpcdl.iallreduce(x, comm)
+        with fakecuda.capturing(stream):
+            comm.Barrier()  # the peer joins the call only now
+            while not work.has_ended:
+                time.sleep(0.001)
+    else:
+        comm.Barrier()
+        work = hpcdl.iallreduce(x, comm)
+    assert (read(work.result()) == comm.size**2).all()
 
 
 @pytest.mark.parametrize("n", [6, 70_000])

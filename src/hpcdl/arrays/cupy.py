@@ -49,7 +49,8 @@ class CupyFamily(Family):
         # cupy.asarray copies what is not on the current device, and the result would go into the copy.
         where = cupy.cuda.runtime.pointerGetAttributes(address).device if address else None
         with nullcontext() if where is None else cupy.cuda.Device(where):
-            array = cupy.asarray(x)
+            # Only by DLPack does JAX make the current stream wait for the kernels that compute x.
+            array = cupy.from_dlpack(x) if hasattr(x, "__dlpack__") else cupy.asarray(x)
         return array.view(type=_read_only_class()) if read_only else array
 
     def layout_of(self, x: Array) -> Layout:

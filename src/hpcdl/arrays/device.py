@@ -25,11 +25,13 @@ type Stream = Any
 
 CUDA_SUCCESS, CUDA_NOT_READY = 0, 600
 """The two results of cudaEventQuery that are not errors. HIP has the same numbers."""
+CAPTURE_MODE_RELAXED = 2
 
 
 class _Thread(threading.local):
     restores_device = True
     has_context = False
+    spares_captures = False
 
 
 _thread = _Thread()
@@ -48,6 +50,14 @@ def leave_device_unchosen() -> None:
     context there, on every rank of the node. torch avoids that by itself; CuPy does not.
     """
     _thread.restores_device = False
+
+
+def spare_captures() -> None:
+    """Keep this thread's CUDA calls from spoiling another thread's capture of a graph, as even a poll would."""
+    if not _thread.spares_captures:
+        _thread.spares_captures = True
+        with suppress(OSError):  # AMD's GPUs
+            _driver().cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(CAPTURE_MODE_RELAXED)))
 
 
 def _has_context(index: int) -> bool:

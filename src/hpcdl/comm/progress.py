@@ -20,7 +20,7 @@ from typing import Any, Literal, Protocol
 
 from mpi4py import MPI
 
-from hpcdl.arrays.device import latest_gpu, leave_device_unchosen
+from hpcdl.arrays.device import latest_gpu, leave_device_unchosen, spare_captures
 from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
 from hpcdl.comm.cuda import awareness
 from hpcdl.comm.pending import keep_past_exit
@@ -142,12 +142,15 @@ def turn() -> bool:
 
 
 def _bind_gpu() -> None:
-    """Give one of hpcdl's threads the rank's GPU, before it calls an MPI that may hold pointers to GPU memory.
+    """Prepare one of hpcdl's threads for the rank's GPU, and give it that if MPI may hold pointers to GPU memory.
 
     Any call of MPI advances all messages. UCX up to 1.18 copies in the calling thread's CUDA context, and fails if
     there is none, as on a new thread.
     """
-    if (device := latest_gpu()) and awareness(device.is_rocm).aware:
+    if (device := latest_gpu()) is None:
+        return
+    spare_captures()
+    if awareness(device.is_rocm).aware:
         with suppress(RuntimeError):  # the GPU has failed, which the calls on it raise
             device.bind_context()
 
