@@ -8,6 +8,7 @@ from contextlib import nullcontext
 import numpy as np
 import pytest
 from cases import call
+from limits import HANG_S
 from pretended import on_nodes
 
 import hpcdl
@@ -20,6 +21,7 @@ from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.compile import slots
 from hpcdl.runtime.gpu.driver import Current, driver_of
 from hpcdl.runtime.gpu.ipc import setup
+from hpcdl.testing.launch import run_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*staged through host memory")
 
@@ -219,6 +221,30 @@ def test_further_communicators_take_no_further_memory(comm, cupy_library, fakecu
         assert (x.get() == 1).all()
         found.append(fakecuda.ipc_allocations())
     assert found[0] == found[1] == found[2]
+
+
+ENDS_AFTER_A_BROADCAST = """
+import time, cupy, hpcdl
+from hpcdl.arrays.handoff import stream_ordered
+from mpi4py import MPI
+
+rank = hpcdl.rank()
+cupy.cuda.Device(rank % cupy.cuda.runtime.getDeviceCount()).use()
+x = hpcdl.broadcast(cupy.ones(100_003, "float32")) * (7 - rank)
+with stream_ordered():
+    hpcdl.broadcast(x)
+MPI.Finalize()
+if rank:
+    time.sleep(1)  # rank 0 is usually gone by then
+    print("received", x[-1:].get())
+"""
+
+
+@pytest.mark.thorough
+def test_a_rank_does_not_end_before_it_has_written_what_its_peers_wait_for(cupy, tmp_path):
+    (program := tmp_path / "ends.py").write_text(ENDS_AFTER_A_BROADCAST)
+    done = run_ranks(2, str(program), env={"HPCDL_NCCL": "0"}, timeout_s=HANG_S)
+    assert "received [7.]" in done.stdout, done.stderr
 
 
 def test_cuda_has_the_restrictions_of_the_emulator(comm, cupy):

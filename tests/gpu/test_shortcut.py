@@ -97,6 +97,29 @@ def test_the_bits_do_not_depend_on_which_ranks_take_it(comm, cupy, cupy_library)
     assert hpcdl.allreduce(strided, comm).get().tobytes() == hpcdl.allreduce(x, comm).get().tobytes()
 
 
+@pytest.mark.parametrize("n", [6, 2 * LONG])
+def test_an_array_in_fortran_order_takes_none(comm, library, n):
+    hpcdl.allreduce(library.ones(LONG), comm)
+    values, x = np.arange(n, dtype="float32").reshape(2, -1), library.ones(n)
+    x = x.reshape(-1, 2).T if comm.rank else x.reshape(2, -1)
+    x[...] = x.new_tensor(values) if library.name != "cupy" else sys.modules["cupy"].asarray(values)
+    assert np.array_equal(read(hpcdl.allreduce(x, comm)), 2 * values.ravel())
+
+
+def test_each_reduction_of_one_shape_has_its_own(comm, library, taken):
+    hpcdl.allreduce(library.ones(LONG), comm)
+    for op, expected in [("sum", 3), ("max", 2), ("mean", 1.5)] * 2:
+        assert (read(hpcdl.allreduce(library.ones(LONG) * (comm.rank + 1), comm, op=op)) == expected).all()
+    assert taken[1:] == [ByIpc] * 6
+
+
+@pytest.mark.ranks(4)
+def test_a_call_that_needs_scratch_takes_the_general_path(comm, cupy, taken):
+    for _ in range(2):
+        assert (hpcdl.allreduce(cupy.ones(2 * LONG, "float16"), comm, algorithm="halving").get() == 4).all()
+    assert taken == [None, None]
+
+
 @pytest.mark.parametrize("n", [4, LONG])
 def test_ranks_that_differ_raise_and_keep_their_arrays(comm, library, n):
     hpcdl.allreduce(library.ones(LONG), comm)

@@ -223,6 +223,10 @@ WAITS = [Fault(*row) for row in [
      "runtime/gpu/ipc/setup.py", "gpu/test_ipc",
      "driver.wait_for(self.events[ENDED])",
      "pass"),
+    ("a rank ends before its kernels have written to the slots",
+     "comm/channel.py", "gpu/test_ipc",
+     "self.ipc.drain()",
+     "pass"),
 
     # ---- the shortcuts
     ("a long array is read before the caller's kernels",

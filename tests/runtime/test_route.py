@@ -33,13 +33,14 @@ AUTO, RING, SHORT = Request("auto"), Request("ring"), Request("ring", is_short=T
         (SHORT, Settings(nccl_switch=False, ipc_switch=True), NODE, IPC, "measurement"),
         (SHORT, Settings(nccl_switch=False, ipc_switch=False), AWARE, POINTERS, "measurement"),
         (SHORT._replace(is_stream_ordered=True), Settings(), NODE, IPC, "HPCDL_NCCL=1"),
+        (SHORT._replace(is_stream_ordered=True), Settings(), NODE._replace(nodes=2), STAGED, "short"),
         (Request("native", is_short=True), Settings(nccl=True), AWARE, POINTERS, "MPI's own"),
         (AUTO, Settings(), NODE._replace(ranks=1), NO_ROUTE, ""),
     ],
 )
 def test_a_call_takes_the_first_route_that_serves(call, settings, machine, name, reason):
     route = choose(call, settings, machine)
-    assert (route.name, route.is_tested, route.on_host) == (name, True, call is SHORT and name == STAGED)
+    assert (route.name, route.is_tested, route.on_host) == (name, True, call.is_short and name == STAGED)
     assert reason in route.reason and bool(reason) == bool(route.reason)
 
 

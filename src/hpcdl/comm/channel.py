@@ -375,7 +375,7 @@ class Channel(watch.ChannelCounts):
             comm.Free()
 
     def release(self) -> None:
-        """Close the plans, and free the requests and the pinned memory. It needs no other rank."""
+        """Close the plans, free the requests and the pinned memory, and let the GPU finish. It needs no other rank."""
         for plan in copied(self.plans):
             plan.close()
         self.clear_plan_cache()
@@ -384,6 +384,8 @@ class Channel(watch.ChannelCounts):
         if not self.interrupted:  # else a stream may be waiting for a rank that is gone
             with suppress_lasting_errors():
                 self.pinned.drain()
+                if self.ipc is not None:
+                    self.ipc.drain()
 
     def clear_plan_cache(self) -> None:
         """Free the cached plans with their requests, and the spare scratch."""

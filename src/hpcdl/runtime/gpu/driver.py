@@ -113,7 +113,7 @@ class Driver:
     """The driver's calls for one GPU and its communication stream. Make them inside `with Current(driver)`."""
 
     def __init__(self, device: Device) -> None:
-        self._device = device
+        self.device = device
         file = _loaded("libamdhip64.so") if device.is_rocm else "libcuda.so.1"
         self.api = api = _Library(file, self._explain, is_rocm=device.is_rocm)
         self._stream = c_void_p(device.handle(device.communication_stream()))
@@ -129,9 +129,9 @@ class Driver:
     @cached_property
     def _compiler(self) -> tuple[Compiler, list[str]]:
         """The compiler, and the options that name this GPU. hipRTC takes the current one by itself."""
-        if self._device.is_rocm:
+        if self.device.is_rocm:
             return Compiler(_loaded("libhiprtc.so"), is_rocm=True), []
-        compiler = Compiler(f"libnvrtc.so.{self._device.nvrtc_version()}", is_rocm=False)
+        compiler = Compiler(f"libnvrtc.so.{self.device.nvrtc_version()}", is_rocm=False)
         self.api.cuDeviceGetAttribute(byref(major := c_int()), MAJOR, self._ordinal)
         self.api.cuDeviceGetAttribute(byref(minor := c_int()), MINOR, self._ordinal)
         return compiler, [compiler.target_for(10 * major.value + minor.value)]

@@ -10,7 +10,7 @@ from struct import Struct
 from typing import Any
 
 from hpcdl.arrays.device import Device
-from hpcdl.arrays.host import ITEMSIZES, DeviceMemory
+from hpcdl.arrays.host import DeviceMemory
 from hpcdl.arrays.vector import Vector
 from hpcdl.kernel.arithmetic import UFUNCS
 from hpcdl.runtime.compile.launches import WORDS, GpuMove
@@ -21,8 +21,6 @@ MAX_BLOCKS = 1024
 """About as many as an H200 runs at once. Each block goes on to further tiles."""
 WIDE = 1 << 63
 """Marks the address of float32 sums of 16-bit floats."""
-
-_COPIED_AS = {1: "uint8", 2: "uint16", 4: "uint32", 8: "uint64", 16: "complex128"}
 
 
 class KernelLaunch:
@@ -68,9 +66,7 @@ _loaded = cache(Kernel)
 
 def kernel_for(device: Device, dtype: str, op: str | None) -> Kernel:
     """Return the kernel of a collective, which is compiled and loaded at first use. That can fail on one rank alone."""
-    if op is None:
-        return _loaded(device, _COPIED_AS[ITEMSIZES[dtype]], "add")
-    return _loaded(device, dtype, UFUNCS[op])
+    return _loaded(device, dtype, UFUNCS[op or "sum"])  # any of a type's kernels copies
 
 
 def memories_of(device: Device, x: Vector, out: Vector, scratch_bytes: int) -> list[Any]:

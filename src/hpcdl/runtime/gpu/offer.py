@@ -23,7 +23,7 @@ from hpcdl.runtime.gpu.route import IPC, NCCL, GpuRoute, Machine, Request, Setti
 from hpcdl.runtime.plan import Steps
 
 NOT_ALL_FOR_NCCL = "not all ranks have their array on the GPU that uses NCCL"
-NOT_ALL_FOR_IPC = "not all ranks allow CUDA IPC, and have their array on the GPU that uses it"
+NOT_ALL_FOR_IPC = "CUDA IPC needs equal settings, and each rank's array on the GPU of its first call: choose that first"
 
 
 def settings_of(channel: Channel | None) -> Settings:

@@ -103,6 +103,11 @@ class GpuSlots:
             with Current(driver):
                 driver.record(self.events[ENDED])
 
+    def drain(self) -> None:
+        """Wait for the kernels that use the slots. If the process ended before them, its peers would wait for ever."""
+        if self.problem == "" and (driver := self._shared.last_driver):
+            driver.device.record(driver.device.communication_stream()).synchronize()
+
     def _connect(self) -> Steps:
         """Allocate, open and test the slots, and set `problem`. A rank that fails still sends all its messages."""
         problem = yield from self._on_all_ranks(self._allocate)
