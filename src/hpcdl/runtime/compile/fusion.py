@@ -96,7 +96,7 @@ def _written_to(places: Sequence[_Place], move: GpuMove) -> list[GpuMove]:
     (target,) = move.targets
     # The move's own target comes last, as it may be a source.
     targets = sorted((_relocated(place, target) for place in places), reverse=True)
-    return [move._replace(targets=some) for some in batched(targets, launches.MAX_TARGETS, strict=False)]
+    return [move._replace(targets=some) for some in batched(targets, launches.MAX_TARGETS)]  # noqa: B911
 
 
 def _relocated(place: _Place | None, operand: Operand) -> Operand:

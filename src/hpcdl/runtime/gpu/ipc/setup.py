@@ -173,7 +173,7 @@ class GpuSlots:
             requests.append(channel.wire.Isend(inbox + events, peer, SETUP_TAG))
         with kept_on_error(requests):
             yield from [Message(request, channel.check_errors) for request in requests]
-        return {peer: [*map(bytes, batched(joined, HANDLE_BYTES, strict=True))] for peer, joined in received.items()}
+        return {peer: [*map(bytes, batched(joined, HANDLE_BYTES))] for peer, joined in received.items()}  # noqa: B911
 
     def _open(self, handles: dict[int, list[bytes]]) -> None:
         """Open what no other communicator has opened yet."""
