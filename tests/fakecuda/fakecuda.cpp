@@ -149,7 +149,7 @@ struct Stream {
     int device;
     bool blocking, is_default;
     Task last = nullptr;
-    bool capturing = false;
+    bool capturing = false, is_destroyed = false;
 };
 
 struct Event {
@@ -165,7 +165,11 @@ Stream *stream_of(void *handle) {
     enum : size_t { legacy = 1, per_thread = 2 };
     size_t number = reinterpret_cast<size_t>(handle);
     if (number <= legacy) return streams[size_t(current)];
-    if (number != per_thread) return static_cast<Stream *>(handle);
+    if (number != per_thread) {
+        Stream *stream = static_cast<Stream *>(handle);
+        if (stream->is_destroyed) die("a stream is used after cudaStreamDestroy");  // the real driver crashes
+        return stream;
+    }
     thread_local Stream *of_this_thread[most_devices];
     if (!of_this_thread[current]) streams.push_back(of_this_thread[current] = new Stream{current, true, false});
     return of_this_thread[current];
@@ -359,7 +363,7 @@ API int cudaStreamCreateWithPriority(void **result, unsigned flags, int) {
     LOCKED;
     return streams.push_back(new Stream{current, flags == 0, false}), *result = streams.back(), ok;
 }
-API int cudaStreamDestroy(void *) { return ok; }  // its work goes on
+API int cudaStreamDestroy(Stream *stream) { return stream->is_destroyed = true, ok; }  // its work goes on
 API int cudaStreamSynchronize(void *stream) {
     MAY_FAIL(lasting);
     LOCKED;

@@ -94,7 +94,7 @@ def cupy_choices():
         "with inside use": [used(first), second],
         "the null stream inside with": [first, used(cupy.cuda.Stream.null)],
         "external": [used(cupy.cuda.Stream.from_external(first))],
-        "ExternalStream": [used(deprecated_external)],
+        "ExternalStream": [nullcontext(first), used(deprecated_external)],  # it does not keep `first` alive
         "per-thread default": [used(cupy.cuda.Stream.ptds)],
         "per-thread default by with": [cupy.cuda.Stream.ptds],
         "another pool": [cupy.cuda.using_allocator(cupy.cuda.MemoryPool().malloc)],
@@ -211,9 +211,7 @@ MESSAGES = {
 
 
 @pytest.fixture(params=["nccl", "staged", "short", "ipc"])
-def route(request, library, take_route, monkeypatch):
-    if request.param == "ipc" and library.name != "cupy":
-        pytest.skip("CUDA IPC is for CuPy")
+def route(request, take_route, monkeypatch):
     take_route("staged" if request.param == "short" else request.param)
     if request.param != "short":
         monkeypatch.setattr(short, "SHORT_BYTES", 0)
