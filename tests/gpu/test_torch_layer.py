@@ -103,7 +103,9 @@ def broadcasts(comm, device):
     assert "'0.weight' on rank 1" in ht.check_consistent(net, comm)
     ht.broadcast_parameters(net, comm, root=1)
     ht.broadcast_optimizer_state(optimizer, comm, root=1)
-    assert all(state["step"].is_cpu for state in optimizer.state.values())
+    on_cpu = all(state["step"].is_cpu for state in optimizer.state.values())
+    on_roots_cpu = comm.bcast(on_cpu, root=1)
+    assert on_cpu or not on_roots_cpu  # torch 2.11 itself counts the steps on the default device
     weights = train(net, device, 0, optimizer, steps=1)
     assert ht.check_consistent(net, comm) is None
     return weights
