@@ -10,6 +10,7 @@ from typing import Any
 
 from hpcdl.errors import HpcdlError
 
+BINDING = "nccl.bindings.nccl"
 OLDEST = 21000
 """NCCL 2.10 brought bfloat16 and the average."""
 NON_BLOCKING = 21400
@@ -44,10 +45,10 @@ def load() -> Any:
     """Return the binding, with the library loaded. Raise NcclUnavailable with the reason."""
     try:
         # Not nccl.core: it inspects every buffer anew, which costs more than the call itself.
-        api = import_module("nccl.bindings.nccl")
+        api = import_module(BINDING)
         code = api.get_version()
     except Exception as error:
-        missing = isinstance(error, ModuleNotFoundError) and str(error.name).partition(".")[0] == "nccl"
+        missing = isinstance(error, ModuleNotFoundError) and BINDING.startswith(str(error.name))
         raise NcclUnavailable(NOT_INSTALLED if missing else f"NCCL does not load: {first_line(error)}") from error
     if _binding_version() < OLDEST_BINDING:
         raise NcclUnavailable(f"nccl4py {installed('nccl4py')} is too old: pip install 'hpcdl[nccl]'")
