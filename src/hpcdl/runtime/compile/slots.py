@@ -27,9 +27,9 @@ from hpcdl.runtime.compile.groups import groups_of
 from hpcdl.runtime.compile.launches import GpuMove
 from hpcdl.runtime.compile.script import FIRST_EXTRA_BUFFER, NOT_WIDENED, Script
 
-ROUND_BYTES = 16 << 20
+ROUND_BYTES = 32 << 20
 """Long vectors are reduced in stripes, so that a round sends a peer about this much."""
-SLOT_BYTES = 34 << 20
+SLOT_BYTES = 66 << 20
 """Room for two rounds, whose messages are padded. CUDA allocates in units of 2 MiB."""
 PADDING = 256
 """Each message begins at a multiple of this."""
