@@ -75,7 +75,7 @@ WAITS = [Fault(*row) for row in [
      "pass"),
     ("a closed plan's packed copy is reused too early",
      "runtime/gpu/call.py", "gpu/test_pipeline",
-     "device.protect(array.flat, device.communication_stream())",
+     "turn.device.protect(array.flat, turn.device.communication_stream())",
      "pass"),
     ("a copied share is reused too early",
      "runtime/arguments.py", "gpu/test_pipeline",

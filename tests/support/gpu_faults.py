@@ -7,6 +7,7 @@ repaired. In place of ending the job, a rank asks the others to release whatever
 """
 
 import gc
+import math
 import os
 import sys
 import threading
@@ -81,6 +82,7 @@ class Launcher:
         self._serial = 0
         self._ending = threading.Lock()  # or the end of one case could reach the next one's communicators
         self.has_ended = False
+        self.ended_at = math.inf
         self.description = ""
         self._deadline = time.monotonic() + HANG_S
         threading.Thread(target=self._watch, daemon=True).start()
@@ -89,10 +91,12 @@ class Launcher:
         with self._ending:
             self._serial += 1
             self.has_ended = False
+            self.ended_at = math.inf
         self.description = description
         self._deadline = time.monotonic() + HANG_S / 10
 
     def end_job(self):
+        self.ended_at = min(self.ended_at, time.monotonic())
         for rank in range(WORLD.size):
             self._comm.send(self._serial, rank)
 
@@ -262,7 +266,7 @@ class Sweep:
         self._switch = fakenccl.faults() if "nccl" in fault else emulator
         self._is_first_call = form == "first" or fault == "pinned memory"  # which later calls take from a pool
         # The peer's call has returned, and its stream waits for the failed GPU: a limit that the reference names.
-        self._blocks_streams = settings.CUDA_IPC and (form, fault) == ("stream-ordered", "lasting")
+        self._blocks_streams = settings.CUDA_IPC and form in ("stream-ordered", "ddp") and fault == "lasting"
         kind = {"ddp": Step, "counts": Gather, "messages": Shift}.get(form, Sum)
         self._make = partial(kind, library, algorithm=algorithm, form=form)
         self._job = None
@@ -282,11 +286,16 @@ class Sweep:
         except Exception as error:
             self._error = error  # its frames keep the memory that the repaired device may still write to
             outcome = Outcome("raised", type(error).__name__, f"{error} ({error.__cause__})")
+        read_at = time.monotonic()
         if self._launcher.has_ended:
             outcome = Outcome("job ended")
         # After an error in the program's own code, the others may wait until this rank exits.
         self._wait_for_all(exits=outcome.ending == "raised" and may_strand_others)
-        if self._blocks_streams and any(WORLD.allgather(self._launcher.has_ended)) and outcome.ending == "wrong":
+        if (
+            self._blocks_streams
+            and min(WORLD.allgather(self._launcher.ended_at)) < read_at
+            and outcome.ending == "wrong"
+        ):
             outcome = Outcome("job ended")  # the repaired device has released the stream before this rank has heard
         return WORLD.allgather(outcome)
 
