@@ -94,13 +94,6 @@ def test_it_carries_long_arrays_without_scratch(comm, library, algorithm):
             assert (plan.route, plan.scratch_bytes) == (route, 0)
 
 
-def test_two_ranks_sum_in_one_round(comm, library, take_route):
-    take_route("ipc")
-    with hpcdl.plan_allreduce(filled(library, 10 * LONG, comm.rank), comm) as plan:
-        assert np.array_equal(read(plan()), total(10 * LONG, comm))
-        assert plan.about.algorithm == "doubling"
-
-
 def test_nothing_passes_through_host_memory_and_the_host_need_not_wait(comm, library, emulator):
     arrays = [library.ones(n) for n in (LONG, 5, LONG)]
     hpcdl.allreduce(arrays[0], comm)  # with the test

@@ -44,8 +44,6 @@ LONGEST_RING = 512
 """Unless a table says so, `auto` takes no ring of more ranks or nodes: compiling one takes 60 us for each."""
 CROWD, CROWDED_BYTES = 1536, 160
 """Among more ranks, with less than this for each, a `reduce` would take longest to collect a piece from every rank."""
-GPU_PAIR_BYTES = 32 << 20
-"""Up to this length two GPUs each add the whole vector, which saves a round. A longer one takes several anyway."""
 
 LIKELY = (SWITCH, FatTree(), Dragonfly(), Torus())
 """The networks that `auto` prepares for if the topology is unknown."""
@@ -105,15 +103,13 @@ def _ruled(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, ta
     return name if is_usable else None
 
 
-def _gpu_choice(collective: str, nbytes: int, shape: Shape, kind: str) -> str | None:
-    """Return the algorithm for the GPUs of one node. They have links to each other, of which a ring uses one.
+def _gpu_choice(collective: str, shape: Shape, kind: str) -> str | None:
+    """Return the algorithm for 3 or more GPUs of one node. They have links to each other, of which a ring uses one.
 
     `stream` sends the messages of `direct`, but adds in rank order, so that no sum depends on the array's length.
     """
-    if kind != "device" or len(shape.sizes) > 1 or collective not in COLLECTIVES:
+    if kind != "device" or len(shape.sizes) > 1 or shape.size <= 2 or collective not in COLLECTIVES:
         return None
-    if shape.size <= 2:
-        return "doubling" if collective == "allreduce" and shape.size == 2 and nbytes <= GPU_PAIR_BYTES else None
     return "direct" if collective in ("allgather", "broadcast") else "stream"
 
 
@@ -124,7 +120,7 @@ def _choice(collective: str, nbytes: int, shape: Shape, kind: str, table: Table 
         return "shared"  # measured to be the fastest at every size
     if collective in PAIRWISE:
         return "shared" if serves("shared", collective, shape, kind) else "direct"
-    if name := streamed_choice(collective, nbytes, shape, kind) or _gpu_choice(collective, nbytes, shape, kind):
+    if name := streamed_choice(collective, nbytes, shape, kind) or _gpu_choice(collective, shape, kind):
         return name
     links = table.links if table else BUILT_IN
     allowed = (Auto.BY_COST, Auto.ON_RACKS) if topology_of(shape, links) is not None else (Auto.BY_COST,)
@@ -243,9 +239,7 @@ def explained(
 def _rule_behind(algorithm: str, collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> str:
     """Return the rule that has led to an algorithm, where no tuning table names it."""
     entry = entry_of(algorithm, collective)
-    if algorithm == _gpu_choice(collective, nbytes, shape, kind):
-        if shape.size == 2:
-            return "two GPUs send no more in its one round than in a ring's two"
+    if algorithm == _gpu_choice(collective, shape, kind):
         return "it uses the links between all GPUs of the node at once"
     if entry.flat.writer is Writer.STREAM or entry.flat.pattern is Pattern.CHAIN:
         return "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
