@@ -6,6 +6,7 @@ Only what reads those calls `load`. Everywhere else such a text is refused, so n
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from runpy import run_path
@@ -57,6 +58,9 @@ def load(text: str) -> FileFunction | str:
 
 
 def _function_of(file: str, name: str) -> Function:
+    folder = str(Path(file).resolve().parent)
+    if folder not in sys.path:
+        sys.path.append(folder)  # it stays, since the function may import the files beside it when it runs
     try:
         namespace = run_path(file)
     except (Exception, SystemExit) as error:

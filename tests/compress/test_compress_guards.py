@@ -1,5 +1,6 @@
 """A loop that compression would make wrong is refused before its update, and a checkpoint keeps the residuals."""
 
+import gc
 import json
 import warnings
 from functools import partial
@@ -198,26 +199,18 @@ def test_torchs_scaler_is_noticed_with_a_fused_optimiser_but_not_for_another_mod
         scaled_step(forgotten, SGD(forgotten.parameters(), fused=True), scaler, comm)
 
 
-@pytest.mark.parametrize("clip", [nn.utils.clip_grad_norm_, nn.utils.clip_grad_value_])
-@pytest.mark.parametrize("in_closure", [False, True])
-def test_clipping_dgcs_step_is_refused_and_measuring_it_is_not(comm, clip, in_closure):
-    def clipped_step(method, limit, **options):
-        def backward():
-            loss_of(model, comm).backward()
-            clip(model.parameters(), limit)
-
-        model = DistributedDataParallel(network(), comm)
-        optimizer = HEAVY(model.parameters())
-        Compression(model, method, optimizer=optimizer, **options)
-        if not in_closure:
-            backward()
-        optimizer.step(backward if in_closure else None)
-        return weights(model)
-
-    with pytest.raises(RuntimeError, match=r"0\.weight was clipped.*clip_norm=.*allow_grad_changes"):
-        clipped_step(dgc(), 1e-3)
-    assert not clipped_step(dgc(), 1e9).equal(clipped_step(dgc(), 1e-3, allow_grad_changes=True))
-    assert not clipped_step(TopK(0.1), 1e9).equal(clipped_step(TopK(0.1), 1e-3))
+def test_only_a_scaler_that_takes_the_step_is_refused_whatever_the_garbage_collector_sees(comm, request):
+    model, scaler = DistributedDataParallel(network(), comm), torch.amp.GradScaler("cpu")
+    optimizer = SGD(model.parameters())
+    scaler.scale(loss_of(model, comm)).backward()
+    scaler.unscale_(optimizer)  # and the loop is abandoned
+    Compression(model, TopK(0.1))
+    assert not train(model, optimizer, comm, [0]).equal(weights(network()))
+    scaler.update()
+    request.addfinalizer(gc.unfreeze)
+    gc.freeze()
+    with pytest.raises(ValueError, match="scaler=scaler"):
+        scaled_step(model, optimizer, scaler, comm)
 
 
 @pytest.mark.parametrize("is_created_first", [True, False])

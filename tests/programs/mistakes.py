@@ -56,7 +56,7 @@ PROGRAMS = {
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         for step in range(6):
             optimizer.zero_grad()
-            layer.scale.fill_(step)
+            layer.scale.fill_(step * (rank == 0))
             output = model(torch.randn(4, 3))
             has_targets = step != 2 + rank
             loss = output.square().mean() if has_targets else output.sum() * 0
@@ -221,11 +221,7 @@ MISTAKES = {
     ),
     "assigned gradients": Mistake("wrapper", "loss.backward()", ASSIGN, UNREDUCED),
     "a constant loss": Mistake("wrapper", "output.sum() * 0", "torch.tensor(0.0, requires_grad=True)", UNREDUCED),
-    "a buffer that rank 0 writes": Mistake(
-        "wrapper", "scale.fill_(step)", "scale.fill_(step * (rank == 0))", "different values of the buffer scale"
-    ),
     "an unseeded model": Mistake("optimizer", "torch.manual_seed(0)", "", DRIFTED),
-    "an update by hand": Mistake("optimizer", "optimizer.synchronize()", "", "without a step() of its"),
     "a sum into a saved tensor": Mistake("optimizer", ".detach().clone()", ".detach()", "inplace operation"),
     "a Dice loss": Mistake("fit", "(guess - y).square().mean()", DICE, "--allow loss"),
     "unseeded data": Mistake("fit", "seed(0)", "seed(hpcdl.rank())", "has other training samples"),

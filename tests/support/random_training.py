@@ -3,11 +3,10 @@
 Seeded random models and training loops. Each program runs twice: as a plain torch loop whose gradients are averaged by
 MPI's own Allreduce, and through one of hpcdl's overlapping routes. Everything that it reads on the way (losses,
 averages, saved files, generated tokens, norms) is compared. Each all-gather is delayed, and after most steps one rank
-pauses, so that the others read parameters that are still in flight. Some programs also take derivatives.
+pauses, so that a missing wait shows. Some programs also take derivatives.
 The status is 1 for a wrong result or an error; a program that hangs prints its stack and ends the job.
 
---seeds 5:6 --verbose repeats one program. --unpatched leaves hpcdl's thresholds and timing alone, which needs larger
-embeddings and more time.
+--seeds 5:6 --verbose repeats one program. --unpatched leaves hpcdl's timing alone, and has larger embeddings.
 """
 
 import argparse
@@ -38,8 +37,6 @@ from torch.utils.checkpoint import checkpoint
 import hpcdl
 import hpcdl.torch
 from hpcdl.torch.sharded.block import Block
-from hpcdl.torch.sharded.drop_in.pending_parameters import _arrivals
-from hpcdl.tuning import streaming
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--seeds", default="0:20")
@@ -624,9 +621,6 @@ def run(seed, plan, kind):
             is_due, is_alone = shared.random() < 0.6, shared.random() < 0.4
             changes_state = "spectral_norm" in plan["blocks"]
             if is_due and (RANK == 0 or not is_alone or changes_state or name in ("collective", "gradient_norm")):
-                if kind is Routed:
-                    counts["reads"] += 1
-                    counts["reads of parameters in flight"] += any(not each.is_done for each in [*_arrivals.values()])
                 seen.append((f"{name} after step {step}", read(name)))
         for name in plan["writes"]:
             if shared.random() < 0.3:
@@ -649,8 +643,8 @@ def first_difference(seed, plan):
 
 
 def main():
-    if not ARGS.unpatched:  # short embeddings take the path of long ones
-        streaming.PAIR_BYTES, Block.allgather_overlapped = 256 << 10, held_back
+    if not ARGS.unpatched:
+        Block.allgather_overlapped = held_back
     first, last = map(int, ARGS.seeds.split(":"))
     began, wrong = time.monotonic(), []
     for seed in range(first, last):

@@ -118,10 +118,7 @@ class Rounds:
     def round(self) -> None:
         """Time each way once, in a new order: a step can slow down the next, through the heap or by idling."""
         for name, step in self._order.sample([*self.steps.items()], len(self.steps)):
-            if name == "sharded":  # its step ends in the next forward pass, so it is timed between two others
-                step()
-            else:
-                comm.Barrier()
+            comm.Barrier()
             sent_before = sent_bytes()
             self.began = perf_counter()
             step()

@@ -6,30 +6,17 @@ buffer is. It tests the bounds only of a buffer that is not contiguous, to which
 
 from __future__ import annotations
 
-import ctypes
 from functools import lru_cache
 from typing import Any
 
 from mpi4py import MPI
 
+from hpcdl.comm.rdma import message_layer
+
 BLOCK_BYTES = 1 << 30
 """A datatype's blocks have 32-bit lengths."""
-COMPONENT = ctypes.c_char * 148
-"""The start of Open MPI's `mca_base_component_t`, up to the end of the component's name."""
-
-
-def _can_overrun() -> bool:
-    """Return whether this is Open MPI, unless UCX is known to carry its messages, which tests the length itself."""
-    if MPI.get_vendor()[0] != "Open MPI":
-        return False
-    try:
-        layer = COMPONENT.in_dll(ctypes.CDLL(MPI.__file__), "mca_pml_base_selected_component")
-    except ValueError:
-        return True
-    return b"\0ucx\0" not in layer.raw
-
-
-CAN_OVERRUN = _can_overrun()
+CAN_OVERRUN = MPI.get_vendor()[0] == "Open MPI" and message_layer() not in ("ucx", "cm")
+"""Those two layers test the length themselves, and `cm` would allocate a second buffer for `bounded`."""
 
 
 class _OwnedDatatype(MPI.Datatype):

@@ -3,7 +3,7 @@
 Autograd adds to `.grad`, so without `zero_grad()` a reduction gets the last one's result too. That is harmless if the
 result estimates the sum, but not if it is a step or a vote. Such a gradient therefore bypasses the method, whose state
 stays as it was. It may still be cleared, as a GAN's discriminator is after the generator's pass, so only a step on it
-is refused. Where the model has no optimiser, no step can be checked, and the backward pass is refused instead.
+is refused. Where no optimiser is known, no step can be checked, and the backward pass is refused instead.
 A method that has no state and does not clip needs no bypass, and compresses the gradient as usual.
 """
 
@@ -23,7 +23,6 @@ from hpcdl.arrays.device import HOST
 from hpcdl.errors import in_step
 from hpcdl.torch.checksums import read
 from hpcdl.torch.gradients import stored_values
-from hpcdl.torch.instances import live_instances
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.utils.logs import warn
 from hpcdl.utils.uncompiled import never_compiled
@@ -51,7 +50,7 @@ def may_refuse_step(optimizer: Optimizer) -> bool:
 class UnclearedResults:
     """Follows a method's results from their reduction until they are cleared."""
 
-    def __init__(self, method: Method) -> None:
+    def __init__(self, method: Method, *, has_optimizer: bool = False) -> None:
         self._method_name = type(method).__name__
         self.needs_bypass = any(method.memories()) or method.clip_norm is not None
         """Whether an uncleared gradient would get into the method's state, or change how the others are clipped."""
@@ -62,7 +61,7 @@ class UnclearedResults:
         """The names of those whose last reduction included an earlier result."""
         self._has_new_gradients = False
         """False on a rank that has joined, whose `.grad` takes no part."""
-        self._has_optimizer = False
+        self._has_optimizer = has_optimizer
         """Whether an optimiser is known to train some of the model. The rest need never be updated or cleared."""
         self._handles: dict[int, RemovableHandle] = {}
         weakref.finalize(self, _release, self._handles).atexit = False
@@ -116,16 +115,14 @@ class UnclearedResults:
     def agree(self, slots: Sequence[Slot], uncleared: set[Tensor], wire: Wire) -> set[Tensor]:
         """Return the parameters that some rank has not cleared (a collective call).
 
-        Raise RuntimeError on all ranks if there is one, and the model has no optimiser.
+        Raise RuntimeError on all ranks if there is one, and no optimiser is known.
         """
-        if uncleared and not self._has_optimizer:
-            self._has_optimizer = any(map(self._trains_model, live_instances(Optimizer)))
         code = UNCLEARED if self._has_optimizer else WITHOUT_OPTIMIZER
         codes = [code if parameter in uncleared else CLEARED for _, parameter, _ in slots]
         codes = wire.max(torch.tensor(codes, dtype=torch.int32, device=HOST.name)).tolist()
         if WITHOUT_OPTIMIZER in codes:
             name = slots[codes.index(WITHOUT_OPTIMIZER)].name
-            raise self._refusal(name, ". No optimiser has this model's parameters: freeze those that are not trained")
+            raise self._refusal(name, ". If no step uses this gradient, pass optimizer= to Compression")
         return {slot.parameter for slot, code in zip(slots, codes, strict=True) if code != CLEARED}
 
     def _trains_model(self, optimizer: Optimizer) -> bool:

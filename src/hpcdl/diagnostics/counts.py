@@ -56,18 +56,14 @@ class ChannelCounts:
     """Whether its waits poll, and so can raise `verdict`. A blocking MPI call cannot."""
     program: ChannelCounts | None = None
     """If a wrapper's reductions begin on this communicator, the one that the program has given to the wrapper."""
-    idle_steps = (0, 0)
-    """The number of an operation, and how many optimiser steps without a reduction have followed it."""
-    local_updates: tuple[int, list[int]] | None = None
-    """The number of an operation, and checksums of the parameters that kept changing after it without a reduction."""
+    may_be_derivative = False
+    """Whether that wrapper's last backward pass has bypassed it, or was in evaluation mode."""
 
     def __init__(self) -> None:
         """Start with no pending messages, no persistent plans, and message counts of zero."""
         self.messages: weakref.WeakSet[Any] = weakref.WeakSet()  # of PendingMessage
         self.sent, self.received = Counter[int](), Counter[int]()
         """The completed messages of a process group, by peer."""
-        self.peer_updates: dict[int, tuple[int, list[int]]] = {}
-        """The `local_updates` that other ranks have sent, by rank."""
         self.plans: weakref.WeakSet[Any] = weakref.WeakSet()
         self._closed: dict[int, int] = {}  # how often each closed plan has run, by its number
 

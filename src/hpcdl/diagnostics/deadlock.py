@@ -46,8 +46,7 @@ def fail(channel: ChannelCounts, reason: Answer) -> None:
     elif "missed" in reason:
         channel.verdict = MismatchError(
             f"{name_of(channel, reason['missed'])} has gone on to another collective, while other ranks wait for it to "
-            "reduce gradients: no backward() has reached the output of its DistributedDataParallel. For a batch "
-            "without targets, use output.sum() * 0 as the loss"
+            f"reduce gradients. {reason['remedy']}"
         )
     else:
         table = [reason["rows"][number] for number in reason["table"]]

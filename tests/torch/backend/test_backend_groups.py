@@ -40,7 +40,7 @@ def test_a_group_answers_what_torch_and_libraries_ask_of_a_backend(world):
     assert group._get_backend_name() == group.getBackendName() == "hpcdl"
     assert group.get_backend(torch.device("cpu")) is group and not group._has_hooks()
     assert [each.type for each in group._device_types] == ["cpu", "cuda"]
-    features = "splitting", "coalescing", "time_estimate", "reconfigure", "window"
+    features = "coalescing", "time_estimate", "reconfigure", "window"
     assert not any(getattr(group, f"supports_{each}") for each in features)
     assert isinstance(group.get_group_store(), dist.Store)
     assert group.options._timeout.total_seconds() == pytest.approx(HANG_S + 0.5, abs=0.01)  # torch rounds it
@@ -153,3 +153,23 @@ def test_a_receive_fails_when_its_peer_has_left_the_group(world, comm, monkeypat
             with pytest.raises(RankEndedError, match=r"rank 1 .*destroyed"):
                 work.wait()
     until(comm.Ibarrier().Test)
+
+
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="this torch splits only groups that are bound to a GPU")
+def test_a_split_group_has_the_ranks_in_the_given_order(world, comm):
+    ranks = [comm.size - 1, 0] if comm.size > 1 else [0]
+    for given in ranks, ranks[:1]:
+        group = dist.split_group(split_ranks=[given])
+        if comm.rank not in given:
+            assert group in (None, dist.GroupMember.NON_GROUP_MEMBER)
+            continue
+        gathered = torch.empty(len(given))
+        dist.all_gather(list(gathered.split(1)), torch.tensor([float(comm.rank)]), group=group)
+        assert (gathered.tolist(), dist.get_rank(group)) == (given, given.index(comm.rank))
+        dist.destroy_process_group(group)
+
+
+@pytest.mark.parametrize("register", ["register_pre_hook", "register_post_hook"])
+def test_a_hook_that_would_never_be_called_is_refused(world, register):
+    with pytest.raises(NotImplementedError, match="does not call hooks"):
+        getattr(world, register)(1, print)

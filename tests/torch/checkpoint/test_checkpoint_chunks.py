@@ -94,9 +94,7 @@ def test_saving_and_loading_need_no_second_copy(comm, folder, differ):
     except OSError:
         pytest.skip("this kernel cannot reset the peak")
     before = mib("VmHWM")
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        save_checkpoint(folder, model=model, optimizer=optimizer, comm=comm)
+    save_checkpoint(folder, model=model, optimizer=optimizer, comm=comm, models_differ=differ)
     saving = mib("VmHWM") - before
     model[0].data.zero_()
     optimizer.state[model[0]]["momentum_buffer"].zero_()

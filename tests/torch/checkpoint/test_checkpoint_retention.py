@@ -197,7 +197,8 @@ def test_what_is_not_ours_to_remove_stays(comm, folder):
 
 
 @pytest.mark.filterwarnings("ignore:rank . saves its part of the checkpoint in")
-def test_an_unfinished_checkpoint_goes_from_each_nodes_disk_before_the_next_is_written(comm, tmp_path, monkeypatch):
+def test_an_unfinished_checkpoint_goes_from_each_nodes_disk_before_the_next_is_written(apart, tmp_path, monkeypatch):
+    comm = apart
     save(tmp_path, comm, 1)  # each rank has a tmp_path of its own
     unfinished = save(tmp_path, comm, 2)
     if comm.rank == 0:  # as if it was killed just before the end
@@ -227,7 +228,18 @@ def test_several_checkpoints_without_a_manifest_are_no_fresh_start(comm, folder)
         load(folder, comm)
 
 
-def test_ranks_that_write_into_folders_of_other_names_get_one_warning(comm, folder):
+def test_ranks_of_a_node_that_name_different_folders_are_refused_before_anything_is_written(comm, folder):
+    with pytest.raises(CheckpointError, match=r"pass one folder on all ranks.*rank 1 .*/12-00-01"):
+        save(folder / f"12-00-0{comm.rank}", comm, 1)
+    assert not os.listdir(folder)
+    comm.Barrier()
+    on_rank_0(comm, os.symlink, folder, folder / "link")
+    save(folder / ("link" if comm.rank else "") / "same", comm, 1)
+    assert load(folder / "same", comm) == 1
+
+
+def test_nodes_that_write_into_folders_of_other_names_get_one_warning(apart, folder):
+    comm = apart
     on_rank_0(comm, os.symlink, folder, folder / "link")
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

@@ -149,13 +149,12 @@ def test_ranks_that_differ_go_on_each_from_its_own(comm: MPI.Intracomm, folder: 
 
     *_, whole = train(*range(9))
     parts, extra, _ = train(*range(6))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        save_checkpoint(folder, **parts, extra=extra, comm=comm)
-    assert bool(caught) == (comm.rank == 0)
-    if caught:
-        what = "differs between ranks: rank 1 has float32 (3, 3)" if stages else "on rank 1 is not bitwise equal"
-        assert f"each rank's own model and optimizer will be saved, as 'weight' {what}" in str(caught[0].message)
+    said = refusal(comm, save_checkpoint, folder, **parts, extra=extra)
+    what = "differs between ranks: rank 1 has float32 (3, 3)" if stages else "on rank 1 is not bitwise equal"
+    assert f"pass models_differ=True: 'weight' {what}" in said
+    assert not os.listdir(folder)
+    comm.Barrier()
+    save_checkpoint(folder, **parts, extra=extra, comm=comm, models_differ=True)
     assert train(*range(6, 9))[-1] == whole
     said = refusal(comm, load_checkpoint, folder, model=parts["model"], per_rank=False)
     assert "each rank has saved its own model: start as many ranks" in said
@@ -697,7 +696,8 @@ def test_a_part_that_was_not_saved_is_refused_and_one_that_is_not_wanted_is_left
 
 
 @pytest.mark.filterwarnings("ignore:rank . saves its part of the checkpoint in")
-def test_each_node_may_have_a_disk_of_its_own(comm: MPI.Intracomm, tmp_path: Path) -> None:
+def test_each_node_may_have_a_disk_of_its_own(apart: MPI.Intracomm, tmp_path: Path) -> None:
+    comm = apart
     # pytest gives each rank a folder of its own
     save(tmp_path / "own", comm, 1)
     path = save(tmp_path / "own", comm, 2, keep=1, extra=residual(2, comm, large=comm.rank == 2))

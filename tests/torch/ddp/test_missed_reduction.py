@@ -88,23 +88,15 @@ def test_a_step_on_a_derivative_raises_before_the_update(comm, derivative, updat
     assert weights_of(model) == before
 
 
-@pytest.mark.parametrize("derivative", [by_autograd, by_func])
-def test_updates_by_hand_on_a_derivative_raise(comm, derivative):
-    model = wrapped(comm)
-    SGD(model.parameters(), 0.1).step()  # as to silence a scheduler
-    with refused():
-        for _ in STEPS:
-            assign(model, derivative(model))
-            update_by_hand(model)
-
-
 @pytest.mark.parametrize("empty_step", [0, 2])
-@pytest.mark.parametrize("loop", ["plain", "zeros", "accumulating", "same_result", "overlap"])
-def test_a_constant_loss_raises_on_all_ranks_before_that_update_and_the_next_collective(comm, empty_step, loop):
+@pytest.mark.parametrize("loop", ["plain", "zeros", "accumulating", "same_result", "overlap", "buffer"])
+def test_a_constant_loss_raises_on_all_ranks_before_the_others_update(comm, empty_step, loop):
     options = {"overlap": True, "bucket_cap_mb": 0} if loop == "overlap" else {"same_result": loop == "same_result"}
     model = wrapped(comm, **options)
+    if loop == "buffer":  # the rank's next exchange is then before its forward pass
+        model.module.register_buffer("scale", torch.ones(()))
     optimizer = SGD(model.parameters(), 0.1, momentum=0.9)
-    with refused():
+    with pytest.raises(hpcdl.MismatchError, match=r"without a reduction[^.]*\. .{0,40}output.sum\(\) \* 0"):
         for step in STEPS:
             before = weights_of(model)
             optimizer.zero_grad(set_to_none=loop != "zeros")
@@ -114,8 +106,22 @@ def test_a_constant_loss_raises_on_all_ranks_before_that_update_and_the_next_col
             loss = loss_of(model)
             (torch.tensor(0.0, requires_grad=True) if (step, comm.rank) == (empty_step, 1) else loss).backward()
             optimizer.step()
-            comm.allreduce(loss.item())
-    assert (step, weights_of(model)) == (empty_step, before)
+    assert weights_of(model) == before
+    assert comm.rank or step == empty_step
+
+
+@pytest.mark.thorough
+def test_a_saliency_map_on_one_rank_is_told_of_no_sync_first(comm):
+    own = comm.Dup()  # which the error leaves unusable
+    model = wrapped(own)
+
+    def saliency_and_barrier():
+        if comm.rank == 0:
+            loss_of(model.module.eval()).backward()
+        hpcdl.barrier(own)
+
+    with pytest.raises(hpcdl.MismatchError, match=r"reduce gradients\. Run [^.]* under no_sync"):
+        saliency_and_barrier()
 
 
 @pytest.mark.thorough
@@ -132,8 +138,7 @@ def test_a_constant_loss_raises_on_all_ranks_if_a_collective_comes_before_the_st
         backward_and_metric()
 
 
-def test_one_rank_alone_may_evaluate_and_step_without_gradients(comm, monkeypatch):
-    monkeypatch.setattr("hpcdl.diagnostics.missed_reduction.PATIENCE_S", 0.01)
+def test_one_rank_alone_may_evaluate_and_step_without_gradients(comm):
     model = wrapped(comm)
     before = weights_of(model)
     if comm.rank == 0:

@@ -18,7 +18,7 @@ from training import assert_follows, data, everything, flat, loss_of, network, s
 
 import hpcdl.horovod as hvd  # noqa: E402
 from hpcdl import HpcdlError, MismatchError, allreduce, barrier  # noqa: E402
-from hpcdl.diagnostics import client, missed_reduction, watch  # noqa: E402
+
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -223,30 +223,23 @@ def test_sharpness_aware_training_with_synchronize_follows_one_process(comm, wra
 
 
 @pytest.mark.parametrize("way", ["half steps", "closure"])
-def test_weights_that_each_rank_perturbs_by_its_own_gradient_are_refused_before_the_update(comm, wrap, way):
+def test_each_rank_may_perturb_its_own_weights_until_the_models_drift_apart(comm, wrap, messages, way):
     model = network()
-    optimizer = wrap(Sharp(model.parameters()))
-    with pytest.raises(MismatchError, match=r"call synchronize\(\) first.*pass compare_parameters=False"):
-        train(model, lambda step: data(step, comm.rank), sharp_step(optimizer, way), steps=1)
-    before = [optimizer.state[each]["before"] for each in model.parameters()]
-    assert all(map(torch.equal, before, network().parameters()))
-    assert way == "closure" or torch.equal(flat(model), flat(network()))
-
-
-def test_half_steps_are_refused_also_if_the_first_parameter_has_no_gradient(comm, wrap):
-    model = network()
-    next(model.parameters()).register_hook(torch.zeros_like)
-    optimizer = wrap(Sharp(model.parameters()))
-    with pytest.raises(MismatchError, match="sharpness-aware"):
-        train(model, lambda step: data(step, comm.rank), sharp_step(optimizer, "half steps"), steps=2)
-
-
-@pytest.mark.parametrize("way", ["half steps", "closure"])
-def test_each_rank_may_perturb_its_own_weights_without_the_comparison(comm, wrap, messages, way):
-    model = network()
-    optimizer = wrap(Sharp(model.parameters()), compare_parameters=False)
-    train(model, lambda step: data(step, comm.rank), sharp_step(optimizer, way))
+    step = sharp_step(wrap(Sharp(model.parameters())), way)
+    train(model, lambda step: data(step, comm.rank), step)
     assert same(comm, flat(model)) and not messages()
+    for parameter in model.parameters():
+        parameter.data += comm.rank
+    with pytest.raises(MismatchError, match="not have the same parameters"):
+        train(model, lambda step: data(step, comm.rank), step, steps=1)
+
+
+def test_the_next_step_finds_updates_by_hand_that_differ_between_the_ranks(comm, wrap):
+    model = network()
+    optimizer, local = wrap(SGD(model.parameters(), 0.05)), SGD(model.parameters(), 0.05)
+    train(model, lambda step: data(step, comm.rank), lambda _: local.step())
+    with pytest.raises(MismatchError, match=r"not have the same parameters.*synchronize\(\)"):
+        optimizer.step()
 
 
 def test_an_inner_optimiser_that_steps_alone_follows_one_process(comm, wrap, messages):
@@ -296,33 +289,9 @@ def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced
         train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(tuple), steps=1)
 
 
-@pytest.mark.parametrize("steps_before", [0, 2])
-@pytest.mark.parametrize("update", ["by hand", "by hand on zeros", "second optimizer"])
-def test_updates_without_any_step_raise_unless_a_local_phase_begins(comm, wrap, monkeypatch, steps_before, update):
-    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", HANG_S)
-    model = network()
-    optimizer = wrap(SGD(model.parameters(), 0.05))
-    train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps_before)
-
-    def local_steps():
-        for step in range(4):
-            model.zero_grad(set_to_none=update != "by hand on zeros")
-            loss_of(model, data(step, comm.rank)).backward()
-            if update == "second optimizer":
-                SGD(model.parameters(), 0.05).step()
-                continue
-            for p in model.parameters():
-                p.data.sub_(0.05 * p.grad)
-
-    is_local_phase = update == "second optimizer" and steps_before
-    with nullcontext() if is_local_phase else pytest.raises(HpcdlError, match=r"drift apart.*skip_synchronize\(\)"):
-        local_steps()
-
-
 @pytest.mark.parametrize("change", ["averaged by hand", "scaled", "on rank 0 alone"])
-def test_changes_between_backward_passes_are_quiet_if_the_ranks_do_not_drift(comm, wrap, messages, monkeypatch, change):
+def test_changes_between_backward_passes_are_quiet_if_the_ranks_do_not_drift(comm, wrap, messages, change):
     is_alone = change == "on rank 0 alone"
-    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0 if is_alone else HANG_S)
     model = network()
     optimizer = wrap(SGD(model.parameters(), 0.05))
 
@@ -349,21 +318,7 @@ def examine(model, seed=0):
     model.zero_grad()
 
 
-@pytest.mark.parametrize("meets_in", ["step", "barrier"])
-def test_a_rank_that_examines_the_model_does_not_wait_for_one_that_has_gone_on(comm, monkeypatch, meets_in):
-    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", inf)
-    model = network()
-    optimizer = DistributedOptimizer(SGD(model.parameters(), 0.05), comm=comm)
-    if comm.rank == 0:
-        examine(model)
-    if meets_in == "barrier":
-        barrier(comm)
-    train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step())
-    assert same(comm, flat(model))
-
-
-def test_an_inner_optimiser_may_step_after_one_rank_has_examined_the_model(comm, monkeypatch):
-    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0)
+def test_an_inner_optimiser_may_step_after_one_rank_has_examined_the_model(comm):
     ours, one = network(), network()
     optimizer, alone = DistributedOptimizer(Sharp(ours.parameters()), comm=comm), SGD(one.parameters(), 0.05)
     if comm.rank == 0:
@@ -371,42 +326,6 @@ def test_an_inner_optimiser_may_step_after_one_rank_has_examined_the_model(comm,
     train(ours, lambda step: data(step, comm.rank), lambda _: optimizer.inner.step())
     train(one, lambda step: everything(step, comm.size), lambda _: alone.step())
     assert_follows(comm, ours, one)
-
-
-def test_updates_without_any_step_raise_if_the_other_rank_has_made_its_own_and_ended(comm, monkeypatch):
-    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0)
-    model = network()
-    optimizer = DistributedOptimizer(SGD(model.parameters(), 0.05), comm=comm)
-    if comm.rank == 0:
-        examine(model)
-    comm.Barrier()
-    if comm.rank == 1:
-        monkeypatch.setattr(client.Client, "query_all", lambda _, peers, *args, **fields: [client.GONE] * len(peers))
-        monkeypatch.setattr(watch, "has_left", lambda _: True)
-        with pytest.raises(HpcdlError, match="drift apart"):
-            examine(model, seed=1)
-    del optimizer
-
-
-def test_updates_without_any_step_raise_if_the_other_ranks_cannot_be_asked(comm, wrap, monkeypatch):
-    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0)
-    model = network()
-    optimizer = wrap(SGD(model.parameters(), 0.05))
-    local = SGD(model.parameters(), 0.05)
-    monkeypatch.setattr(client.Client, "query_all", lambda _, peers, *args, **fields: [client.UNKNOWN] * len(peers))
-    with pytest.raises(HpcdlError, match="drift apart"):
-        train(model, lambda step: data(step, comm.rank), lambda _: local.step())
-    del optimizer
-
-
-def test_backward_passes_on_many_loaded_checkpoints_are_quiet(comm, wrap, messages):
-    model = network()
-    optimizer = wrap(SGD(model.parameters(), 0.05))
-    for seed in range(6):
-        model.load_state_dict(network(seed).state_dict())
-        train(model, lambda step: data(step, comm.rank), lambda _: None, steps=1)
-    optimizer.step()
-    assert not messages()
 
 
 def test_local_steps_are_allowed_under_skip_synchronize(comm, wrap, messages):
@@ -420,25 +339,6 @@ def test_local_steps_are_allowed_under_skip_synchronize(comm, wrap, messages):
         parameter.data.copy_(start)
     outer.step()
     assert len({str(each) for each in comm.allgather([p.tolist() for p in model.parameters()])}) == 1
-    assert not messages()
-
-
-def test_accumulation_evaluation_and_other_phases_are_quiet(comm, wrap, messages):
-    model = network()
-    optimizer = wrap(SGD(model.parameters(), 0.05))
-    for step in range(9):  # accumulation, with weights that forward renormalises
-        for p in model.parameters():
-            p.data.mul_(0.99)
-        loss_of(model, data(step, comm.rank)).backward()
-    optimizer.step()
-    trained = copy.deepcopy(model.state_dict())
-    for state in network(1).state_dict(), trained:  # an attack on the averaged and on the trained weights
-        model.load_state_dict(state)
-        train(model, lambda step: data(step, comm.rank), lambda _: None, steps=12)
-    later = wrap(SGD(model.parameters(), 0.05))
-    train(model, lambda step: data(step, comm.rank), lambda _: later.step(), steps=8)
-    with optimizer.skip_synchronize():
-        train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps=8)
     assert not messages()
 
 

@@ -30,7 +30,6 @@ from hpcdl.torch import (  # noqa: E402
 )
 from hpcdl.torch.calls import CallQueue, Ticket  # noqa: E402
 from hpcdl.torch.sharded.block import Block  # noqa: E402
-from hpcdl.torch.sharded.drop_in.pending_parameters import Incoming, wait_for_all  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.thorough(only="np4")]
 OVERLAP = {"overlap": True, "bucket_cap_mb": 400 / 2**20}
@@ -75,15 +74,6 @@ def slow_network(nodes, monkeypatch):
 
     monkeypatch.setattr(CallQueue, "add", hold)
     monkeypatch.setattr(CallQueue, "wait", send)
-    yield
-    wait_for_all()
-
-
-@pytest.fixture(autouse=True)
-def nothing_compiled(monkeypatch):
-    """An earlier test of these ranks may have compiled something, after which no parameter is deferred."""
-    monkeypatch.setattr("torch._dynamo.convert_frame.FRAME_COUNTER", 0)
-    monkeypatch.setattr(torch.jit._state, "_python_cu", torch._C.CompilationUnit())
 
 
 def blocks_of(twins):
@@ -94,10 +84,6 @@ def complete_reductions(twins):
     """As a fast network would, so that a change which goes unnoticed shows."""
     early = twins.optimizer._coordinator.early
     early._queue.wait(early._last_ticket)
-
-
-def deferred(model):
-    return [name for name, each in model.named_parameters() if type(each) is Incoming]
 
 
 # ---- any loop --------------------------------------------------------------------------------------------------------
@@ -327,79 +313,26 @@ def test_loss_scaling_keeps_the_overlap_and_names_the_rank_that_overflows(nodes,
 # ---- the all-gather --------------------------------------------------------------------------------------------------
 
 
-def _saved(value):
-    torch.save(value, file := io.BytesIO())
-    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
-
-
-def _written(model):
-    with torch.no_grad():
-        return [each.mul_(0.5).clone() for each in model.parameters()]
-
-
-def _forked(model):
-    reading, writing = os.pipe()
-    if not (child := os.fork()):
-        os.write(writing, b"".join(each.detach().contiguous().numpy().tobytes() for each in model.parameters()))
-        os._exit(0)
-    os.waitpid(child, 0)
-    found = torch.frombuffer(bytearray(os.read(reading, 1 << 16)), dtype=torch.float64)
-    os.close(reading)
-    os.close(writing)
-    return found
-
-
-def _transformed(model):
-    loss = partial(torch.func.functional_call, model, args=words(0, 0))
-    return torch.func.grad(loss)(dict(model.named_parameters()))
-
-
-READERS = {
-    "forward": lambda model: model(words(0, 0)),
-    "state_dict": lambda model: copy.deepcopy(model.state_dict()),
-    "deepcopy": lambda model: [*copy.deepcopy(model).parameters()],
-    "pickle": lambda model: [*_saved(model).parameters()],
-    "data": lambda model: [each.data.clone() for each in model.parameters()],
-    "list": lambda model: parameters_to_vector([model.head.bias, model.expert.bias]),
-    "foreach": lambda model: torch._foreach_norm([*model.parameters()]),
-    "keyword": lambda model: torch.add(torch.zeros(()), other=model.expert.weight),
-    "with a gradient": lambda model: [each.grad.mul(0).add(each) for each in model.parameters() if each.requires_grad],
-    "repr": lambda model: torch.tensor([*map(ord, repr(model.head.bias))]),
-    "write": _written,
-    "torch.func": _transformed,
-    "fork": _forked,
-}
-
-
 @pytest.mark.ranks(2, 4)
-@pytest.mark.filterwarnings("ignore:.*fork")
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="np2")
-def test_every_use_of_a_parameter_waits_for_its_new_value(nodes, slow_network):
+def test_a_step_returns_with_the_new_parameters(nodes, slow_network):
     twins = Twins(nodes, **OVERLAP)
-    for name, read in READERS.items():
+    for _ in range(3):
         twins.train(1)
-        assert len(deferred(twins.ours)) == 7, name
-        with twins.optimizer.local_gradients():  # or else reading one would be a collective call, which waits
-            found = read(twins.ours)
-        close(found, read(twins.plain))
-        assert all(type(each) is not Incoming for each in torch.utils._pytree.tree_leaves(found)), name
-        del found
-    twins.check()
+        close([*map(torch.Tensor.detach, twins.ours.parameters())], [*map(torch.Tensor.detach, twins.plain.parameters())])
+        assert {*map(type, twins.ours.parameters())} == {nn.Parameter}
 
 
-def test_the_forward_pass_waits_layer_by_layer(nodes, slow_network):
-    twins, left = Twins(nodes, **OVERLAP).train(2), []
-    twins.ours.zero_grad()
-    assert {(each.device.type, each.dtype, each.grad) for each in twins.ours.parameters()} == {
-        ("cpu", torch.float64, None)
-    }
-    for module in twins.ours.embedding, twins.ours.convolution, twins.ours.expert:
-        module.register_forward_hook(lambda *_: left.append(len(deferred(twins.ours))))
-    twins.ours(words(0, 0))
-    assert left[0] > left[1] > left[2]
-    assert not deferred(twins.ours)
-    assert not nn.modules.module._global_forward_pre_hooks
+def test_ctrl_c_inside_the_step_leaves_no_call_behind(nodes, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    twins = Twins(nodes, **OVERLAP).train(2)
+    overlap = twins.optimizer._coordinator.parameters.overlap
+    twins.backward()
+    monkeypatch.setattr(overlap, "wait_for_allgathers", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        twins.optimizer.step()
+    assert not overlap.queue._tickets
 
 
 def test_a_tensor_that_shares_a_parameters_memory_is_up_to_date_after_the_step(nodes, slow_network):
@@ -407,51 +340,6 @@ def test_a_tensor_that_shares_a_parameters_memory_is_up_to_date_after_the_step(n
     alias = twins.ours.convolution.weight.detach().numpy()
     twins.train(2)
     close(torch.from_numpy(alias), twins.plain.convolution.weight.detach())
-    assert "head.bias" in deferred(twins.ours)
-    twins.check()
-
-
-class Attention(nn.Module):
-    """Attention uses the weights of its output layer without calling that, and has another path for evaluation."""
-
-    def __init__(self, seed):
-        super().__init__()
-        torch.manual_seed(seed)
-        self.embedding, self.recurrent = nn.Embedding(11, 8), nn.GRU(8, 8, batch_first=True)
-        self.layer = nn.TransformerEncoderLayer(8, 2, 8, 0.0, batch_first=True)
-        self.double()
-
-    def forward(self, words, _=True):
-        return self.layer(self.recurrent(self.embedding(words.flatten(1)))[0])[..., 0].square().mean()
-
-
-def test_parameters_that_are_used_outside_their_modules_forward(nodes, slow_network):
-    twins = Twins(nodes, network=Attention, **OVERLAP).train(3)
-    with torch.no_grad():
-        first = twins.ours.eval()(words(0, 0))
-        close(first, twins.ours(words(0, 0)), 0)
-        close(first, twins.plain.eval()(words(0, 0)))
-
-
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
-@pytest.mark.thorough
-def test_scripted_layers_and_functions_get_the_new_values(nodes, slow_network):
-    twins = Twins(nodes, **OVERLAP).train(2)
-    scripted = torch.jit.script(twins.ours.expert)
-    close(*(layer(torch.ones(6, dtype=torch.float64)) for layer in (scripted, twins.plain.expert)))
-    torch.jit._state._python_cu.define("def doubled(x):\n    return 2 * x\n")
-    twins.train(1)
-    close(torch.jit._state._python_cu.doubled(twins.ours.head.bias), 2 * twins.plain.head.bias)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.filterwarnings("ignore")
-def test_a_model_may_be_compiled_while_its_parameters_are_on_their_way(nodes, slow_network):
-    twins = Twins(nodes, **OVERLAP).train(2)
-    twins.ours.compile(backend="aot_eager")
-    twins.train(2)
-    assert not deferred(twins.ours)
     twins.check()
 
 
@@ -471,7 +359,6 @@ def test_two_optimisers_and_distributed_data_parallel(nodes):
     pairs = [(model, SGD(model.parameters())) for model in (twins.ours, twins.plain)]
     twins.both = (twins.ours, ShardedOptimizer(pairs[0][1], twins.ours, comm=nodes, **OVERLAP)), pairs[1]
     twins.train(3)
-    assert deferred(module)
     close(module.state_dict(), twins.plain.state_dict())
 
 
@@ -491,7 +378,7 @@ def test_a_checkpoint_moves_between_buckets_and_none(nodes, folder, slow_network
     first.check()
 
 
-def test_the_communicator_may_be_freed_while_parameters_are_on_their_way(comm):
+def test_the_communicator_may_be_freed_after_a_step(comm):
     with two_nodes(comm) as own:
         twins = Twins(own, **OVERLAP).train(2)
     twins.check()

@@ -12,7 +12,6 @@ from sharding import SGD, WHOLE  # noqa: E402
 from torch import nn  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer  # noqa: E402
-from hpcdl.torch.sharded.drop_in.pending_parameters import wait_for_all  # noqa: E402
 
 PRIVATE = {"share_parameters": False}
 OPTIONS = {
@@ -41,7 +40,6 @@ def test_a_node_sends_the_model_once_in_a_step(comm, make, options, monkeypatch)
             optimizer.zero_grad()
             sum(each.sum() for each in model).backward()
             optimizer.step()
-            wait_for_all()
 
         step()
         sent = traffic.of_busiest_node(step) / sum(each.nbytes for each in model)

@@ -12,6 +12,7 @@ from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.arrays.vector import lengths_of
 from hpcdl.comm.agreement import agree
 from hpcdl.comm.channel import channel as channel_of
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.memory import Memory, allocate
 from hpcdl.comm.progress import wait
 from hpcdl.runtime.plan import finish
@@ -42,4 +43,6 @@ def room_for(
             channel.lend(memory)
             return lengths, memory, memory.places[channel.rank]
         channel.refuse_memory(memory)
-    return lengths, mmap(-1, max(1, nbytes), flags=MAP_PRIVATE | MAP_ANONYMOUS), 0
+    with raise_on_all_ranks(channel.wire, OSError):
+        private = mmap(-1, max(1, nbytes), flags=MAP_PRIVATE | MAP_ANONYMOUS)
+    return lengths, private, 0

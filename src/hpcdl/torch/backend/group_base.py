@@ -81,7 +81,8 @@ class GroupBase(Base):
                 raise
             return "auto"
 
-    supports_splitting = supports_coalescing = supports_time_estimate = _supports_time_estimate = False
+    supports_splitting = True
+    supports_coalescing = supports_time_estimate = _supports_time_estimate = False
     supports_reconfigure = supports_window = False
     _device_types = property(lambda self: [torch.device("cpu"), torch.device("cuda")])
     # C++ asks by the method; without a name the functional collectives do not find the group.
@@ -145,3 +146,37 @@ class GroupBase(Base):
 
     def _has_hooks(self) -> bool:
         return False
+
+    def register_pre_hook(self, hook_id: int, hook: object) -> None:
+        """Raise NotImplementedError. torch calls such hooks from C++, which this group's operations bypass."""
+        raise NotImplementedError(
+            'the backend hpcdl does not call hooks around its operations: use "gloo" or "nccl" for this group, or '
+            "record them with torch.profiler or HPCDL_TRACE"
+        )
+
+    register_post_hook = register_pre_hook
+
+    def split_group(
+        self,
+        ranks: list[int],
+        *,
+        timeout: timedelta,
+        opts: Any,
+        group_name: str,
+        group_desc: str | None,
+        device_types: object = None,
+    ) -> GroupBase | None:
+        """Return a group of these ranks of this one, in their order, or None on another rank: `dist.split_group`."""
+        from hpcdl.torch.backend.start import split
+
+        if self.comm.rank not in ranks:
+            return None
+        group = split(self, ranks, group_name, timeout.total_seconds(), opts)
+        group.setGroupName(group_name)
+        group.setGroupDesc(group_desc or f"{self._desc}:split")
+        return group
+
+    def perform_nocolor_split(self, device: object) -> None:
+        """Do nothing: only the members take part in making a group, and it connects them at once."""
+
+    eager_connect_single_device = perform_nocolor_split

@@ -59,12 +59,7 @@ def create(backend_options: Any, pg_options: Any) -> ProcessGroupHpcdl:
         raise ValueError("the backend hpcdl does not support enable_reconfigure=True: omit it, or use gloo")
     if os.environ.get("TORCH_DIST_NAN_CHECK") == "1" and hasattr(dist.distributed_c10d, "NanCheckHook"):
         raise ValueError("the backend hpcdl does not support TORCH_DIST_NAN_CHECK=1: unset it, or use gloo")
-    if pg_options is None:
-        pg_options = options()
-    if not isinstance(pg_options, Options):
-        raise TypeError(
-            f"pg_options must be created by hpcdl.torch.backend.options(...) for the backend hpcdl, got {pg_options!r}"
-        )
+    algorithm = _checked(options() if pg_options is None else pg_options).algorithm
     if MPI.Query_thread() != MPI.THREAD_MULTIPLE:
         raise HpcdlError(
             "asynchronous operations run in a thread, so MPI must be started with MPI.THREAD_MULTIPLE, which mpi4py "
@@ -82,12 +77,30 @@ def create(backend_options: Any, pg_options: Any) -> ProcessGroupHpcdl:
     if is_default_group:
         install_abort_hook()
     finish_at_exit()
-    group = ProcessGroupHpcdl(comm, pg_options.algorithm, timeout_s, backend_options.store)
+    group = ProcessGroupHpcdl(comm, algorithm, timeout_s, backend_options.store)
     spans_nodes = len(group.channel.nodes) > 1
     may_warn = is_default_group and comm.rank == 0 and spans_nodes
     if may_warn and not world_name() and interface.mpi_variables():
         warn(f"{interface.GLOO} does not apply under an MPI launcher: set {' or '.join(interface.LISTS)} instead")
     return group
+
+
+def split(parent: Any, ranks: Sequence[int], name: str, timeout_s: float, pg_options: Any) -> ProcessGroupHpcdl:
+    """Create a group of these ranks of `parent`, in their order. Only its members call this."""
+    algorithm = _checked(options() if pg_options is None else pg_options).algorithm
+    members = [dist.get_global_rank(parent, rank) for rank in ranks]
+    store = dist.PrefixStore(f"{name}/", parent.get_group_store())
+    wait_for_members(store, name, ranks.index(parent.rank()), members, timeout_s)
+    comm = _open_communicator(name, members, max(timeout_s, LEAST_OPENING_S))
+    return ProcessGroupHpcdl(comm, algorithm, timeout_s, store)
+
+
+def _checked(pg_options: Any) -> Options:
+    if not isinstance(pg_options, Options):
+        raise TypeError(
+            f"pg_options must be created by hpcdl.torch.backend.options(...) for the backend hpcdl, got {pg_options!r}"
+        )
+    return pg_options
 
 
 def _open_communicator(name: str, members: list[int], limit_s: float) -> MPI.Intracomm:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import os
 import re
+from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
 from numbers import Integral
@@ -20,6 +21,7 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
+from hpcdl.errors import in_step
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.attached import attached_states
 from hpcdl.torch.checkpoint.dtensors import is_dtensor, save_or_load_dtensors
@@ -66,6 +68,7 @@ def save_checkpoint(
     comm: MPI.Comm | None = None,
     keep: int = 2,
     share_frozen: bool = False,
+    models_differ: bool = False,
 ) -> Path:
     """Write a new checkpoint of all ranks, remove all but the newest `keep` intact ones, and return its path.
 
@@ -73,12 +76,12 @@ def save_checkpoint(
     is written beside it, and neither it nor later ones are ever removed. The same holds after `load_checkpoint` has
     gone back to an earlier checkpoint.
 
-    The replicated state of the model, the optimizer, the scheduler and the scaler is written once. If it differs
-    between ranks, as between two averages of `LocalSGD` or in a pipeline, each rank's state is saved, and resuming
-    requires the same number of ranks; a warning names the first difference. Buffers, such as running statistics, may
-    differ without this restriction. A model under `fully_shard` resumes on any number of ranks, all of which must see
-    the folder. A model or optimizer with the methods of `Sharded` is saved by shard, and also resumes on any number of
-    ranks.
+    The replicated state of the model, the optimizer, the scheduler and the scaler is written once. Models that differ
+    between ranks, as between two averages of `LocalSGD` or in a pipeline, need `models_differ=True`. Each rank's state
+    is then saved, and resuming requires the same number of ranks. The same holds, with a warning, if only another part
+    differs. Buffers, such as running statistics, may differ without this restriction. A model under `fully_shard`
+    resumes on any number of ranks, all of which must see the folder. A model or optimizer with the methods of `Sharded`
+    is saved by shard, and also resumes on any number of ranks. The ranks of one node must name the same folder.
 
     Pass several optimizers, schedulers or scalers as a list or a dict. With `share_frozen`, parameters that need no
     gradient are left out of model.pt, and the folder's checkpoints share one file of them while they do not change.
@@ -94,7 +97,15 @@ def save_checkpoint(
     objects = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     user_state = {"sampler": sampler, "extra": extra}
     return _start_saving(
-        Path(folder), objects, user_state, step, keep, comm, share_frozen=share_frozen, background=False
+        Path(folder),
+        objects,
+        user_state,
+        step,
+        keep,
+        comm,
+        share_frozen=share_frozen,
+        models_differ=models_differ,
+        background=False,
     ).wait()
 
 
@@ -111,6 +122,7 @@ def start_checkpoint(
     comm: MPI.Comm | None = None,
     keep: int = 2,
     share_frozen: bool = False,
+    models_differ: bool = False,
 ) -> PendingCheckpoint:
     """Like `save_checkpoint`, but copy the state and return while a thread writes it; a collective call.
 
@@ -123,7 +135,15 @@ def start_checkpoint(
     objects = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     user_state = {"sampler": sampler, "extra": extra}
     return _start_saving(
-        Path(folder), objects, user_state, step, keep, comm, share_frozen=share_frozen, background=True
+        Path(folder),
+        objects,
+        user_state,
+        step,
+        keep,
+        comm,
+        share_frozen=share_frozen,
+        models_differ=models_differ,
+        background=True,
     )
 
 
@@ -136,13 +156,15 @@ def _start_saving(
     comm: MPI.Comm | None,
     *,
     share_frozen: bool,
+    models_differ: bool,
     background: bool,
 ) -> PendingCheckpoint:
     """Write all of a checkpoint but its manifest (a collective call). With `background`, a thread does the writing."""
     from hpcdl.comm.alone import self_if_unconnected  # starts MPI
     from hpcdl.comm.channel import channel
 
-    wire = channel(self_if_unconnected(comm)).wire
+    ranks = channel(self_if_unconnected(comm))
+    wire = ranks.wire
     table = DTensorTable()
     is_root = wire.rank == 0
     model = parts["model"]
@@ -152,18 +174,15 @@ def _start_saving(
         parts = named_parts(parts)
     require_equal(wire, "step and keep", (step, keep), CheckpointError)
     require_equal(wire, "share_frozen and way to save", (bool(share_frozen), background), CheckpointError)
+    require_equal(wire, "models_differ", bool(models_differ), CheckpointError)
+    _require_one_folder_per_node(wire, ranks.nodes, folder)
     with raise_on_all_ranks(wire, CheckpointError):
         user_state = {name: plain(value, name, table.reference) for name, value in user_state.items()}
         states, compared, dtensors = _collect_states(parts, is_root, table)
     differing = _differing_names(wire, compared | user_state) if wire.size > 1 else []
-    if differing_parts := [name for name in parts if name in differing]:
-        first_difference = describe_difference(compared[differing_parts[0]], comm)
-        if is_root:
-            warn(
-                f"each rank's own {' and '.join(differing_parts)} will be saved, as {first_difference}, and only "
-                f"{wire.size} ranks can resume from it. If all should have the same: broadcast_parameters, "
-                "broadcast_optimizer_state"
-            )
+    differing_parts = [name for name in parts if name in differing]
+    if differing_parts and not models_differ:
+        _report_difference(differing_parts, compared, wire, comm)
 
     sharded: dict[str, Any] = {name: part for name, part in parts.items() if is_sharded(part)}
     if table.prepare(model, wire):
@@ -223,6 +242,37 @@ def _extract_frozen(
     frozen = FrozenWeights(wire, model, states["model"], is_sharded=states is sharded)
     states["model"] = frozen.remaining_state
     return frozen if frozen.names else None
+
+
+def _require_one_folder_per_node(wire: MPI.Intracomm, nodes: Sequence[Sequence[int]], folder: Path) -> None:
+    """Raise CheckpointError if two ranks of a node name different folders. Only nodes may have disks of their own."""
+    folders = wire.allgather(os.path.realpath(folder))
+    for first, *others in nodes:
+        for rank in others:
+            if folders[rank] != folders[first]:
+                raise in_step(
+                    CheckpointError(
+                        "pass one folder on all ranks; if its name has the time or a random part, choose it on rank 0 "
+                        f"and broadcast it: rank {first} names {folders[first]}, and rank {rank} {folders[rank]}"
+                    )
+                )
+
+
+def _report_difference(names: list[str], states: dict[str, Any], wire: MPI.Intracomm, comm: MPI.Comm | None) -> None:
+    """Raise CheckpointError if the ranks' models differ, and warn if only other parts do (a collective call)."""
+    if "model" in names:
+        raise in_step(
+            CheckpointError(
+                "wrap the model in DistributedDataParallel, or call broadcast_parameters; if each rank is meant to "
+                f"have its own, pass models_differ=True: {describe_difference(states['model'], comm)}"
+            )
+        )
+    difference = describe_difference(states[names[0]], comm)
+    if wire.rank == 0:
+        warn(
+            f"each rank's own {' and '.join(names)} will be saved, as {difference}, and only {wire.size} ranks can "
+            "resume from it. If all should have the same, call broadcast_optimizer_state"
+        )
 
 
 def _target_folder(wire: MPI.Intracomm, path: Path) -> Path:

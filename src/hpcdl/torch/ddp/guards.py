@@ -16,14 +16,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcdl.errors import HpcdlError
 from hpcdl.torch.checksums import checksum, read
-from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.ddp.reducer import UNREDUCED_STEP, Reducer, clock, reducers_of
 from hpcdl.torch.ddp.status import Status
-from hpcdl.torch.private import accumulates_into, in_transform, outside_modes, returns_gradient_of, running_steps
+from hpcdl.torch.private import accumulates_into, in_transform, outside_modes, running_steps
 from hpcdl.utils.uncompiled import never_compiled, never_traced
-
-MOST_UPDATES = 2
-"""After this many updates of a parameter without a reduction they are reported. One may be a loaded checkpoint."""
 
 _watches: dict[int, weakref.ref[ReductionWatch]] = {}
 """Of the wrappers with several ranks. Every step reads this, and a WeakSet is slow to iterate."""
@@ -34,10 +30,10 @@ _stepped_at: dict[int, int] = {}
 class Ownership:
     """Only a wrapper and its shallow copies hold this. `nested` are the reducers of the wrappers inside its module."""
 
-    def __init__(self, reducer: Reducer, wrapped: Wrapped, nested: Collection[Reducer]) -> None:
+    def __init__(self, reducer: Reducer, nested: Collection[Reducer]) -> None:
         never_traced(Ownership)  # else torch.compile guards on the clock, and compiles each forward pass again
         self._reducer = reducer
-        self._link = Link(reducer, wrapped)
+        self._link = Link(reducer)
         reducer.last_used = next(clock)
         others = [each for each in reducers_of(*reducer.parameters()) if each is not reducer and each not in nested]
         for other in others:
@@ -60,20 +56,18 @@ class Ownership:
         if is_training or not is_requested:  # an evaluation does not end a series of local steps
             sync.is_local = not is_requested
         link.watch.requested_at = reducer.last_used if is_requested else 0
-        link.watch.is_training = is_training
-        link.watch.is_differentiated = False
-        return partial(link.begin_backward, begin)
+        return partial(link.begin_backward, begin, is_training)
 
 
 @never_compiled
 class Link:
     """What the hooks on a wrapper's outputs hold in place of its reducer."""
 
-    def __init__(self, reducer: Reducer, wrapped: Wrapped) -> None:
+    def __init__(self, reducer: Reducer) -> None:
         self._reducer: Reducer | None = reducer
         self.forward_at = -1
         """The reducer's count of `reductions` at the last forward pass."""
-        self.watch = ReductionWatch(reducer, wrapped)
+        self.watch = ReductionWatch(reducer)
 
     @staticmethod
     def drop(reference: weakref.ref[Link]) -> None:
@@ -89,7 +83,7 @@ class Link:
         is_replaced = reducer.is_replaced or any(each.last_used > reducer.last_used for each in rivals)
         return self.forward_at == reducer.reductions and not is_replaced
 
-    def begin_backward(self, begin: Callable[[Any], None], *_: object) -> None:
+    def begin_backward(self, begin: Callable[[Any], None], is_training: bool, *_: object) -> None:
         """The hook on the outputs: call `begin(reducer)`, unless the wrapper is gone and nothing is due.
 
         A pass that only takes a derivative is left alone.
@@ -98,38 +92,25 @@ class Link:
         if reducer is None:
             return
         if not accumulates_into(reducer.all_parameters()):
-            self.watch.on_derivative(reducer)
+            if is_training and not in_transform():
+                reducer.keep_sample()
             return
         self.watch.requested_at = 0
         if reducer.is_dropped and not self._is_due(reducer):
             self._reducer = None
             return
+        reducer.control.may_be_derivative = not is_training
         begin(reducer)
 
 
 @never_compiled
 class ReductionWatch:
-    """Stops updates of a wrapper's parameters that no reduction has preceded, unless they are the same on all ranks.
+    """Stops an optimiser's step on a wrapper's unreduced gradients, unless they are the same on all ranks."""
 
-    The ranks compare their parameters only in a reduction, so nothing else would notice. An optimiser is watched by its
-    steps, and a hand-written update by the parameters' values.
-    """
-
-    def __init__(self, reducer: Reducer, wrapped: Wrapped) -> None:
+    def __init__(self, reducer: Reducer) -> None:
         self.requested_at = 0
         """The time of the last forward pass; 0 if that was under `no_sync()`, or a training pass has reached it."""
-        self.is_training = False
-        """Whether that forward pass was in training mode."""
-        self.is_differentiated = False
-        """Whether a derivative has reached it."""
         self._reducer = weakref.ref(reducer)
-        self._wrapped = weakref.ref(wrapped)
-        self._derivatives = 0
-        self._interval = 1
-        """How many derivatives lie between two samples of the parameters. It grows, so that they cost ever less."""
-        self._sampled_at = 0
-        self._samples: set[tuple[int, ...]] = set()
-        """The checksums that the parameters have had since the last reduction or `load_state_dict`."""
         if reducer.comm.size > 1:
             _hook_optimizers()
             _watches[id(self)] = weakref.ref(self)
@@ -167,11 +148,10 @@ class ReductionWatch:
         return loss
 
     def _check_step(self, reducer: Reducer, optimizer: Optimizer, last_step: int, *, in_closure: bool) -> None:
-        """Raise if the optimiser trains this wrapper, and its step would be another one on another rank.
+        """Raise if the optimiser has had no reduction of this wrapper, and its gradients differ between the ranks.
 
-        No rank can know that by itself: all may step without gradients, or on ones that they have averaged. So a step
-        that has gradients is a collective call. One that follows a forward pass that has come to nothing joins the
-        other ranks' reduction, if they wait in one.
+        The program may have averaged them by itself, so a step with gradients is a collective call. One without is only
+        counted, since all ranks may skip a batch. The next exchange compares the counts.
         """
         groups = optimizer.param_groups
         parameters = [each for group in groups for each in group["params"] if id(each) in reducer.index_of]
@@ -193,65 +173,9 @@ class ReductionWatch:
                 raise HpcdlError(UNREDUCED_STEP)
             return
         reducer.idle_steps += 1
-        has_missed = not is_local and self.requested_at > last_step
-        reducer.has_missed |= has_missed
-        if any(each.grad is not None for each in parameters):
-            self._samples.clear()  # they change by this step, and not by hand
-        # One rank alone may evaluate or take a derivative. If it has missed a reduction, the next one shows that.
-        may_be_awaited = has_missed and self.is_training and not self.is_differentiated
-        if gradients or _is_awaited(reducer, asks=may_be_awaited):
-            reducer.exchange_status(Status(stepping=True, gradients=gradients))
-
-    def on_derivative(self, reducer: Reducer) -> None:
-        """Note a pass that only takes a derivative, and now and then look for updates that no optimiser has made."""
-        self.is_differentiated = True
-        if not (self.requested_at and self.is_training and id(self) in _watches):
-            return
-        self._derivatives += 1
-        if self._derivatives < self._interval:
-            return
-        self._derivatives = 0
-        self._interval += 1
-        parameters = [each for each in reducer.parameters() if each.requires_grad]
-        if in_transform() or returns_gradient_of(parameters):
-            self._sample(parameters)
-
-    def _sample(self, parameters: list[Tensor]) -> None:
-        """Raise if the parameters keep changing without a reduction. Writes through `.data` show only in the values."""
-        wrapped = self._wrapped()
-        if wrapped and not self._sampled_at:
-            handle = wrapped.module.register_load_state_dict_pre_hook(OnLoad(self._samples.clear))  # type: ignore[no-untyped-call]
-            weakref.finalize(self, handle.remove).atexit = False
-        if any(each.reduced_at > self._sampled_at for each in reducers_of(*parameters)):
-            self._samples.clear()
-        self._sampled_at = next(clock)
-        with outside_modes():
-            self._samples.add(tuple(read([checksum(each) for each in parameters])))
-        if len(self._samples) > MOST_UPDATES:
-            raise HpcdlError(UNREDUCED_STEP)
-
-
-class OnLoad:
-    """A module's hook for `load_state_dict`. In a pickle of the module it does nothing, and needs no hpcdl."""
-
-    def __init__(self, action: Callable[[], object]) -> None:
-        self._action = action
-
-    def __call__(self, *_: object) -> None:
-        self._action()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, ("", "format")  # which takes any arguments
-
-
-def _is_awaited(reducer: Reducer, *, asks: bool) -> bool:
-    """Count a step without gradients. If it `asks`, return whether another rank waits in a reduction instead."""
-    from hpcdl.comm.channel import channel
-    from hpcdl.diagnostics import missed_reduction, watch
-
-    control = channel(reducer.control_comm)
-    missed_reduction.count_idle_step(control)
-    return asks and missed_reduction.is_awaited(watch.watch().client, control)
+        reducer.has_missed |= not is_local and self.requested_at > last_step
+        if gradients:
+            reducer.exchange_status(Status(gradients=gradients))
 
 
 def _checksum_of_gradients(parameters: list[Tensor]) -> int:

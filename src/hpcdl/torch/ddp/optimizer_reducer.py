@@ -4,38 +4,26 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch import Tensor
 
 import hpcdl
-from hpcdl.errors import HpcdlError, MismatchError, in_step
-from hpcdl.torch.checksums import checksum, read
+from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.gradients import can_take_result
-from hpcdl.torch.ddp.guards import MOST_UPDATES, OnLoad, listen
 from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction
-from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
+from hpcdl.torch.ddp.reducer import Reducer, is_wrapped
 from hpcdl.torch.ddp.status import GlobalStatus, Status
 from hpcdl.torch.gradients import stored_values
-from hpcdl.torch.instances import live_instances
 from hpcdl.torch.objects import NamedTensors
-from hpcdl.torch.private import outside_modes
 from hpcdl.utils.uncompiled import never_compiled
 
 if TYPE_CHECKING:
     from mpi4py import MPI
-
-SYNCHRONIZE = (
-    "call optimizer.synchronize() after each backward pass whose gradients are used, or wrap the model in "
-    "DistributedDataParallel instead"
-)
 
 
 @never_compiled
@@ -53,9 +41,6 @@ class StepReducer(Reducer):
         compares_skips: bool = False,
         **options: Any,
     ) -> None:
-        from hpcdl.comm.channel import channel  # starts MPI
-
-        self._program_channel = channel(comm)
         self.passes = passes
         self.sums_once = sums_once
         self._arrivals = Counter[int]()
@@ -65,7 +50,6 @@ class StepReducer(Reducer):
         self._early_reduction: EarlyReduction | None = None
         super().__init__(named_parameters, comm, **options)
         self.guards_sums = False  # `sums_once` does that here
-        self.watch = UpdateWatch(len(self.slots), is_on=self.comm.size > 1)
         self.skips = Skips() if compares_skips else None
 
     def _build_buckets(self, named_parameters: NamedTensors, existing_buckets: list[Bucket]) -> None:
@@ -100,21 +84,7 @@ class StepReducer(Reducer):
         if self is None or parameter_id not in self.index_of:
             return
         index = self.index_of[parameter_id]
-        name, parameter, _ = self.slots[index]
-        watch = self.watch
-        watch.gradients += 1
-        if watch.gradients > watch.limit:
-            reducers = reducers_of(parameter)
-            if all(each.sync.enabled for each in reducers):
-                self.status_exchange.sample_pass()
-            else:  # the program has asked for local steps
-                self.status_exchange.drop_pass_sample()
-                watch.forget()
-            reductions = sum(each.reductions for each in reducers)
-            per_pass = len(self._new_gradients or self.slots)
-            if watch.keeps_changing(parameter, per_pass=per_pass, reductions=reductions):
-                self.status_exchange.drop_pass_sample()  # no further pass is sampled, so it would be out of date
-                self._refuse_drift(name)
+        parameter = self.slots[index].parameter
         gradient = parameter.grad
         self.gradients.previous[index] = gradient
         if gradient is None or self.slots[index].holds_gradient():
@@ -126,32 +96,6 @@ class StepReducer(Reducer):
         if is_own and not stored_values(gradient).any():  # the program clears it in place
             self._arrivals[parameter_id] = 0
             self._summed.discard(parameter_id)
-
-    def _refuse_drift(self, name: str) -> None:
-        """Raise HpcdlError if another rank changes its parameters too, and to other values.
-
-        Backward is not a collective call here. All ranks may make the same changes, or one alone examine the model.
-        """
-        from hpcdl.comm.channel import channel
-        from hpcdl.diagnostics import missed_reduction, watch
-
-        with outside_modes():
-            values = hash(tuple(read([checksum(slot.parameter) for slot in self.slots])))
-        control = channel(self.control_comm)
-        if missed_reduction.drifts_apart(watch.watch().client, control, self._program_channel, values, watch.has_left):
-            raise HpcdlError(
-                f"{name} has changed {MOST_UPDATES} times between backward passes without a step() of its "
-                f"DistributedOptimizer, so the ranks' models drift apart: {SYNCHRONIZE}. If these are local steps, as "
-                "in Reptile, run them under `with optimizer.skip_synchronize():`"
-            )
-
-    @contextmanager
-    def comparing_last_pass(self) -> Iterator[None]:
-        """Have a reduction inside compare the parameters as a repeated backward pass had them, not as they are now."""
-        one_pass = len(self._new_gradients)
-        self.status_exchange.hold_pass_sample()
-        yield
-        self.watch.limit = min(self.watch.limit, one_pass or inf)  # so that the next step's second pass is sampled
 
     @staticmethod
     def _on_gradient(reference: weakref.ref[Any], parameter: Tensor) -> None:
@@ -226,7 +170,6 @@ class StepReducer(Reducer):
             self._tell_peers(interrupt)
             raise
         self.forget()
-        self.watch.restart()
         if self.passes or self.sums_once or self.skips:
             self.gradients.remember_all()
         if self.sums_once:
@@ -259,78 +202,6 @@ class StepReducer(Reducer):
     def any_rank_has_new_gradients(self) -> bool:
         """Return whether any rank has run a backward pass since the last reduction (a collective call)."""
         return bool(hpcdl.allreduce(np.array([len(self._new_gradients)]), self.control_comm, op="max")[0])
-
-
-class UpdateWatch:
-    """Notices if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
-
-    It looks at one parameter per pass, and only once there are more passes than the last step had. Values are compared,
-    since fused optimisers and writes through `.data` leave the version counters alone.
-    """
-
-    def __init__(self, parameters: int, *, is_on: bool) -> None:
-        self.gradients = 0
-        """How many have arrived since the last step."""
-        self._gradients_per_step: float = parameters if is_on else inf
-        self.limit = self._gradients_per_step
-        """The caller calls `keeps_changing` when `gradients` exceeds this."""
-        self._has_stepped = False
-        self._sees_loads: set[int] = set()
-        """The ids of the parameters whose modules report `load_state_dict`."""
-        self._observations: dict[int, tuple[int, int, int]] = {}
-        """By the id of a parameter: its checksum, the reductions of it so far, and the updates since the last one."""
-
-    def restart(self) -> None:
-        """Note a step or a reduction."""
-        if self.gradients and self._gradients_per_step != inf:
-            self._gradients_per_step = self.gradients
-        self.gradients = 0
-        self.limit = self._gradients_per_step
-        self._has_stepped = True
-        self.forget()
-
-    def forget(self) -> None:
-        """Excuse the updates so far."""
-        self._observations = {}
-
-    def keeps_changing(self, parameter: Tensor, *, per_pass: int, reductions: int) -> bool:
-        """Return True, once between two steps, if a parameter that is about to get a gradient has had too many updates.
-
-        `reductions` counts those of other reducers too.
-        """
-        self.limit = self.gradients + per_pass - 1
-        gradient = parameter.grad
-        if gradient is not None and stored_values(gradient).any():
-            return False  # it accumulates
-        value = int(checksum(parameter))
-        old_value, reductions_before, updates = self._observations.get(id(parameter), (value, reductions, 0))
-        updates = updates + (value != old_value) if reductions == reductions_before else 0
-        self._observations[id(parameter)] = value, reductions, updates
-        if updates and self._has_stepped:
-            listen(self)
-        if updates == 1 and id(parameter) not in self._sees_loads:
-            self._watch_loads(parameter)
-        if updates >= MOST_UPDATES:
-            self.limit = inf
-        return updates >= MOST_UPDATES
-
-    def before_update(self, _: Optimizer) -> None:
-        """Another optimiser steps. As ours has worked before, that is a phase of local training, and no fault."""
-        self.forget()
-
-    def _watch_loads(self, parameter: Tensor) -> None:
-        """Excuse the changes that `load_state_dict` makes to this parameter from now on."""
-        self._sees_loads.add(id(parameter))
-        for module in live_instances(nn.Module):
-            if any(each is parameter for each in vars(module).get("_parameters", {}).values()):
-                hook = OnLoad(partial(UpdateWatch._on_load, weakref.ref(self)))
-                handle = module.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
-                weakref.finalize(self, handle.remove).atexit = False
-
-    @staticmethod
-    def _on_load(reference: weakref.ref[UpdateWatch]) -> None:
-        if self := reference():
-            self.forget()
 
 
 class Skips:

@@ -56,12 +56,14 @@ class Status:
     """Whether a bucket is in flight."""
     changed: int = False
     """Whether a parameter needs a new bucket."""
-    stepping: int = False
-    """Whether an optimiser is about to step, although no reduction has come since its last step."""
-    gradients: int = ABSENT
-    """If so, a checksum of its gradients; 0 if they are None or zeros."""
+    forward: int = False
+    """Whether a training pass is about to begin, and needs the root's buffers."""
+    evaluated: int = False
+    """If so, whether the wrapper has run without gradients since its last such pass."""
+    gradients: int = 0
+    """A checksum of an optimiser's gradients, if it is about to step on them without a reduction."""
     idle_steps: int = 0
-    """The number of such steps since the last reduction."""
+    """The number of optimiser steps since the last reduction that have had none of their own."""
     missed: int = False
     """Whether one of them came after a forward pass that asked for a reduction."""
     overflowed: int = False
@@ -75,8 +77,6 @@ class Status:
     """The most rows in a sparse one, counting repeats."""
     buffers: int = 0
     """A checksum of the buffers' names, shapes and types; 0 if there are none."""
-    written: int = ABSENT
-    """A checksum of the buffers that the program has written between two steps."""
     sample: int = ABSENT
     """A checksum of a piece of one parameter."""
     updated_by: int = -1
@@ -90,7 +90,7 @@ class Status:
     @property
     def reduces(self) -> bool:
         """Whether this rank is about to reduce its gradients: the exchange is not only a report."""
-        return not (self.raised or self.changed or self.stepping)
+        return not (self.raised or self.changed or self.forward or self.gradients)
 
 
 @dataclass(slots=True)
@@ -107,11 +107,11 @@ _fields_of = attrgetter(*FIELD_NAMES)
 
 
 class _EarlySample(NamedTuple):
-    """A copy of the elements that are compared next, made on their GPU when backward began."""
+    """A copy of the elements that are compared next, made on their device before the exchange."""
 
     values: Tensor
-    copied: Event
-    version: int
+    copied: Event | None
+    """None in host memory."""
 
 
 class StatusExchange:
@@ -126,38 +126,24 @@ class StatusExchange:
         self._version: int | None = None
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
         self._early_sample: _EarlySample | None = None
-        self._pass_sample: Tensor | None = None
-        self._held_sample: Tensor | None = None
-
-    def sample_pass(self) -> None:
-        """Copy the next sample as it is in this backward pass, in case `hold_pass_sample` follows."""
-        if self._named_parameters:
-            turn, index = divmod(self._count, len(self._named_parameters))
-            _, parameter = self._named_parameters[index]
-            self._pass_sample = _sample_of(parameter, turn).clone()
-
-    def drop_pass_sample(self) -> None:
-        """Discard that copy, as it is not of the last pass before the step."""
-        self._pass_sample = None
-
-    def hold_pass_sample(self) -> None:
-        """Have the next exchange compare the copy of a pass, if there is one, in place of the parameter."""
-        if self._pass_sample is not None:
-            self._held_sample = self._pass_sample.cpu()
 
     def sample_early(self) -> None:
-        """Set aside the next sample if it lies on this thread's GPU. Call it as a backward pass that reduces begins.
+        """Set aside the next sample, unless that is done. The ranks pass if they agree in it, or else at the exchange.
 
-        Reading the parameter itself at the end of that pass would make the host wait for all the pass's kernels.
+        So each may perturb its weights between two passes, as SAM does. And on a GPU, reading the parameter itself at
+        the end of a pass would make the host wait for all the pass's kernels.
         """
-        if self._named_parameters:
-            turn, index = divmod(self._count, len(self._named_parameters))
-            _, parameter = self._named_parameters[index]
-            # Autograd's thread for one GPU does not have the program's stream of another.
-            if parameter.is_cuda and parameter.device.index == torch.cuda.current_device():
-                device = device_of(parameter)
-                values = _sample_of(parameter, turn).clone()
-                self._early_sample = _EarlySample(values, device.record(device.current_stream()), version(parameter))
+        if self._early_sample or not self._named_parameters:
+            return
+        turn, index = divmod(self._count, len(self._named_parameters))
+        _, parameter = self._named_parameters[index]
+        if parameter.is_cpu:
+            self._early_sample = _EarlySample(_sample_of(parameter, turn).clone(), None)
+        # Autograd's thread for one GPU does not have the program's stream of another.
+        elif parameter.is_cuda and parameter.device.index == torch.cuda.current_device():
+            device = device_of(parameter)
+            values = _sample_of(parameter, turn).clone()
+            self._early_sample = _EarlySample(values, device.record(device.current_stream()))
 
     def exchange(self, status: Status, *, compare_parameters: bool) -> GlobalStatus:
         """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
@@ -166,12 +152,8 @@ class StatusExchange:
         ranks that `compare_parameters`. The parameters take turns, and each turn has other elements.
         """
         turn, index = divmod(self._count, len(self._named_parameters) or 1)
-        self._count += 1
-        if compare_parameters and self._named_parameters:
+        if compare_parameters and self._named_parameters and status.reduces:
             self._sample(status, index, turn)
-        self._early_sample = None
-        held_sample = self._held_sample
-        self._held_sample = self._pass_sample = None
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = _fields_of(status)
         negated = [ABSENT if each == ABSENT else -each for each in scalars]
@@ -181,19 +163,21 @@ class StatusExchange:
         lowest = Status(*map(neg, maxima[len(scalars) : FLAGS]))
         global_status = GlobalStatus(*maxima[: len(scalars)], lowest=lowest)
         global_status.usage = maxima[FLAGS:]
+        if global_status.reduces:
+            self._count += 1
+            self._early_sample = None
         # `in_step` marks an error that all ranks raise, so the communicator stays usable.
         if global_status.raised and global_status.completed:
             problem = "a backward pass raised on some ranks only, and they continued: let that error end the job"
             raise in_step(MismatchError(problem))
         if global_status.sample > lowest.sample and global_status.reduces:
             name, parameter = self._named_parameters[index]
-            sample = _sample_of(parameter, turn) if held_sample is None else held_sample
-            if self._still_differs(sample, abstains=status.sample == ABSENT):
+            if self._still_differs(_sample_of(parameter, turn), abstains=status.sample == ABSENT):
                 raise in_step(MismatchError(_diverged(name, global_status.updated_by, global_status.kept_by)))
         return global_status
 
     def _still_differs(self, sample: Tensor, *, abstains: bool) -> bool:
-        """Compare a sample as it is now (collective): an early one misses a write through `.data`."""
+        """Compare a sample as it is now (collective): the program may have made the ranks equal since."""
         checksum = crc32(lent(sample.cpu()).data)
         message = [ABSENT, ABSENT] if abstains else [checksum, -checksum]
         return bool(hpcdl.allreduce(np.array(message, np.int64), self._comm, op="max").sum())
@@ -201,23 +185,21 @@ class StatusExchange:
     def _sample(self, status: Status, index: int, turn: int) -> None:
         """Put a checksum of a sample of this parameter into the status, and whether this rank has updated it."""
         _, parameter = self._named_parameters[index]
-        if status.reduces:
-            early = self._early_sample
-            is_current = early is not None and early.version == version(parameter)
-            values = self._held_sample
-            if values is None:
-                values = _download(early) if early and is_current else _sample_of(parameter, turn).cpu()
-            status.sample = crc32(lent(values).data)
-            if self._version == version(parameter):
-                status.kept_by = self._comm.rank
-            elif self._version is not None:
-                status.updated_by = self._comm.rank
+        early = self._early_sample
+        values = _download(early) if early else _sample_of(parameter, turn).cpu()
+        status.sample = crc32(lent(values).data)
+        if self._version == version(parameter):
+            status.kept_by = self._comm.rank
+        elif self._version is not None:
+            status.updated_by = self._comm.rank
         _, next_parameter = self._named_parameters[(index + 1) % len(self._named_parameters)]
         self._version = version(next_parameter)
 
 
 def _download(early: _EarlySample) -> Tensor:
     """Return an early sample in host memory, without waiting for the kernels that came after it."""
+    if early.copied is None:
+        return early.values
     device = device_of(early.values)
     with device.using_stream(stream := device.stream("samples")):
         early.copied.wait(stream)
@@ -239,33 +221,22 @@ def _diverged(name: str, updated_by: int, kept_by: int) -> str:
 
     Rank `updated_by` has changed it since the last exchange, and rank `kept_by` has not; -1 if there is no such rank.
     """
-    problem = (
-        f"the ranks do not have the same parameters any more, as {name} shows, so they would train different models"
-    )
-    passes = (
-        "All ranks must run the same number of backward passes between two optimiser steps: put extra passes under "
-        "no_sync(), use join() if ranks have different numbers of batches, and skip a step on all ranks or on none"
-    )
+    problem = f"the ranks do not have the same parameters any more, as {name} shows"
     if min(updated_by, kept_by) >= 0:
         return (
-            f"{problem}: rank {updated_by} has updated it since the last backward pass, and rank {kept_by} has not. "
-            f"{passes}. After you set parameters on some ranks only, call broadcast_parameters"
+            f"{problem}: rank {updated_by} has updated it, and rank {kept_by} has not. Run the same number of backward "
+            "passes between two steps on all ranks, with extra ones under no_sync(), and skip a step on all or on "
+            "none. After you set parameters on some ranks only, call broadcast_parameters"
         )
     return (
-        f"{problem}. {passes}. If parameters, or the optimiser's state or options, were changed or loaded on some "
-        "ranks only, call broadcast_parameters and broadcast_optimizer_state. Give a scheduler the same loss on all "
-        "ranks, and step it outside join(). An optimiser in backward uses unreduced gradients: update after backward. "
-        "If a DistributedOptimizer uses its gradients before step(), call synchronize() first. "
-        "If processors only round differently, "
-        "or if each rank perturbs its weights between two passes and restores them, as in sharpness-aware training, "
-        "pass compare_parameters=False"
+        f"{problem}. Call broadcast_parameters and broadcast_optimizer_state after a change on some ranks only, and "
+        "give all the same learning rate. Update only by reduced gradients: after backward, or after synchronize(). "
+        "If the ranks may differ, as when processors round differently, pass compare_parameters=False"
     )
 
 
-def is_step_unreduced(global_status: GlobalStatus) -> bool:
-    """Return whether some rank's optimiser takes, or has taken, a step that differs from those of the other ranks."""
-    lowest = global_status.lowest
-    if global_status.missed and global_status.idle_steps != lowest.idle_steps:
+def has_missed_reduction(global_status: GlobalStatus) -> bool:
+    """Return whether some rank has gone on to a step, or to its next pass, without the others' reduction."""
+    if global_status.forward and global_status.completed:
         return True
-    has_gradients = global_status.gradients > 0
-    return has_gradients and (global_status.gradients != lowest.gradients or not lowest.stepping)
+    return bool(global_status.missed) and global_status.idle_steps != global_status.lowest.idle_steps

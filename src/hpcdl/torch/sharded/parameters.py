@@ -26,6 +26,7 @@ from hpcdl.torch.sharded import layout, memory
 from hpcdl.torch.sharded.agreement import checksum_of_buffers
 from hpcdl.torch.sharded.block import Block, Entry, Topology
 from hpcdl.torch.sharded.drop_in import heap
+from hpcdl.torch.sharded.graphs import refuse_captured
 from hpcdl.torch.sharded.overlap import Overlap
 from hpcdl.torch.sharded.rail import Rail
 from hpcdl.utils.logs import warn
@@ -88,6 +89,7 @@ class Parameters:
         """Register the parameters, and give them rank 0's values (a collective call)."""
         with raise_on_all_ranks(self.channel.wire):
             _check_shardable(new, list(self.entries.values()))
+            refuse_captured(self._model, new)
         broadcast_parameters([(entry.name, entry.parameter) for entry in new], self.comm)
         self.entries |= {entry.parameter: entry for entry in new}
 
@@ -227,9 +229,9 @@ class Parameters:
             self.overlap.start_allgathers(blocks)
 
     def end_update(self) -> None:
-        """After all ranks' updates, wait for the parameters that cannot wait until used, and refresh external ones."""
+        """After all ranks' updates, wait for the all-gathers, and refresh external ones."""
         if self.overlap:
-            self.overlap.end_step()
+            self.overlap.wait_for_allgathers()
         for entry in self.external:
             assert entry.block
             entry.parameter.data.copy_(entry.unflatten(entry.block.values[entry.span]))

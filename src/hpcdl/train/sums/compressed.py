@@ -48,7 +48,6 @@ class Compressed:
             scaler=learner.scaler,
             optimizer=None if rules.steps_without_momentum(method, strategy.recipe) else learner.optimizer,
             algorithm=getattr(strategy.config.mode_options, "algorithm", None),
-            allow_grad_changes=True,  # the weight of a step's targets, and --clip-value
         )
         self._error_sample = {"error": nan, "plain_s": nan}
         """The error of the epoch's first compressed gradient, and the seconds of its exact sum."""
