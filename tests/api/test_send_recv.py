@@ -309,7 +309,7 @@ def test_an_array_in_fortran_order_is_refused_and_its_transpose_is_mpi4pys_messa
     for shape in (2, 3), (2, 1, 3), (2, 3, 4):
         values = np.asfortranarray(np.arange(np.prod(shape)).reshape(shape))
         for call in (hpcdl.send, hpcdl.isend, hpcdl.recv, hpcdl.irecv, hpcdl.sendrecv):
-            with pytest.raises(hpcdl.UnsupportedArrayError, match=r"Fortran order .* x\.T"):
+            with pytest.raises(hpcdl.UnsupportedArrayError, match=r"contiguous copy.*Fortran order, as x\[:, mask\]"):
                 call(convert(values), peer, comm=fresh)
         with pytest.raises(hpcdl.UnsupportedArrayError, match="Fortran order"):
             hpcdl.sendrecv(values.flatten(), peer, comm=fresh, out=convert(values))

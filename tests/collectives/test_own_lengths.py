@@ -2,6 +2,7 @@
 
 import pickle
 import random
+import sys
 from functools import partial
 
 import own_algorithms as own
@@ -238,3 +239,10 @@ def test_unpickling_a_function_of_a_file_never_runs_the_file(tmp_path, monkeypat
     assert pickle.loads(stored) is custom_file.load(text)
     monkeypatch.setattr(custom_file, "_LOADED", {})
     assert pickle.loads(stored) == text
+
+
+def test_a_functions_file_may_import_the_file_beside_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.path", [*sys.path])
+    (tmp_path / "neighbour_of_mine.py").write_text("from own_algorithms import star")
+    (tmp_path / "mine.py").write_text("from neighbour_of_mine import star")
+    assert custom_file.load(f"{tmp_path}/mine.py:star")._function is own.star

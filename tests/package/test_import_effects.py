@@ -108,7 +108,7 @@ def test_torchs_plugin_changes_what_the_page_lists(has_lightning, tmp_path):
 
 CONDITIONS_MET = (
     *("always", "on rank 0", "under an MPI launcher", "in a node's"),
-    *("with `join()`", "with `overlap`", "on a CPU", "at `hvd.init`"),
+    *("with `join()`", "with an optimiser", "on a CPU", "at `hvd.init`"),
 )
 """How the conditions of the rows begin that apply to process_snapshots.py."""
 

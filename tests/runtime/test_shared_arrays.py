@@ -24,6 +24,7 @@ from pretended import on_nodes
 import hpcdl
 from hpcdl import collectives
 from hpcdl.comm import queues
+from hpcdl.comm.channel import channel
 from hpcdl.kernel import port_twin, twin
 from hpcdl.kernel.instructions import ROOM
 
@@ -483,3 +484,14 @@ def test_a_sum_is_not_disturbed_by_a_thread_that_allocates_shared_memory(comm, m
     x = hpcdl.empty(100_000, "f4", comm)
     x[:] = 1
     assert (hpcdl.allreduce(x, comm) == 2).all() and added
+
+
+def test_an_array_for_which_one_rank_has_no_address_space_raises_on_all(comm, monkeypatch):
+    with on_nodes(comm, "1+1") as apart:
+        hpcdl.barrier(apart)
+        monkeypatch.setattr(channel(apart), "no_memory", "as after a full /dev/shm")
+        if comm.rank == 1:
+            monkeypatch.setattr("hpcdl.runtime.host.shared_arrays.mmap", Mock(side_effect=OSError("no address space")))
+        with pytest.raises(OSError, match="no address space"):
+            hpcdl.empty(8, "float32", apart)
+        assert hpcdl.allreduce(np.ones(1), apart) == 2

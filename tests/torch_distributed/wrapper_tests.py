@@ -49,7 +49,6 @@ DIFFERENT = by_test(
             ddp_apply_optim_in_backward ddp_apply_optim_in_backward_grad_as_bucket_view_false
             ddp_apply_optim_in_backward_ignored_params""",
         "backward(create_graph=True) is refused": "ddp_create_graph",
-        "a backward pass with a buffer that only one rank has written is refused": "ddp_broadcast_buffer",
         "join() with SyncBatchNorm is refused": "ddp_uneven_inputs_stop_iteration_sync_bn",
         "it expects torch's error for unused parameters, a changing graph or a frozen module, which work here": """
             DistributedDataParallel_requires_grad ddp_multiple_nested_unused_params_err_ignore_params

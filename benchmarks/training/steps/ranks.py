@@ -179,11 +179,9 @@ def main() -> None:
         return step
 
     def settle() -> None:
-        """Outside the timing, complete the sharded step, and free torch's gradients so that more ways fit in memory."""
+        """Outside the timing, free torch's gradients so that more ways fit in memory."""
         for name, model in models.items():
-            if name == "sharded":
-                model.state_dict()
-            elif name.startswith(("alone", "gloo", "backend")):
+            if name.startswith(("alone", "gloo", "backend")):
                 model.zero_grad()
 
     models = {name: make(name) for name in options.ways if name != "train"}

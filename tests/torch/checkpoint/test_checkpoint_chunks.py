@@ -4,7 +4,6 @@ import os
 import random
 import re
 import sys
-import warnings
 from pathlib import Path
 
 import pytest

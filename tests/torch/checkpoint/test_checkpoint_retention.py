@@ -11,6 +11,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
+from pretended import on_nodes
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -194,6 +195,13 @@ def test_what_is_not_ours_to_remove_stays(comm, folder):
     assert numbers(saved) == [1, 2, 3, 5] and load(outside, comm) == 1
     save(saved, comm, 6, keep=1)
     assert numbers(saved) == [1, 3, 6]
+
+
+@pytest.fixture
+def apart(comm):
+    """The ranks, each on a node of its own."""
+    with on_nodes(comm, "+".join("1" * comm.size)) as nodes:
+        yield nodes
 
 
 @pytest.mark.filterwarnings("ignore:rank . saves its part of the checkpoint in")

@@ -25,6 +25,7 @@ import numpy as np
 import pages
 import pytest
 from mpi4py import MPI
+from pretended import on_nodes
 
 import hpcdl
 from hpcdl.preemption import Preemption
@@ -693,6 +694,13 @@ def test_a_part_that_was_not_saved_is_refused_and_one_that_is_not_wanted_is_left
     said = refusal(comm, load_checkpoint, folder, model=model, scheduler=cosine)
     assert "its scheduler is of kind StepLR, this one of kind CosineAnnealingLR" in said
     assert load(folder, comm) == 2
+
+
+@pytest.fixture
+def apart(comm):
+    """The ranks, each on a node of its own."""
+    with on_nodes(comm, "+".join("1" * comm.size)) as nodes:
+        yield nodes
 
 
 @pytest.mark.filterwarnings("ignore:rank . saves its part of the checkpoint in")

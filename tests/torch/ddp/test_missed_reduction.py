@@ -96,7 +96,7 @@ def test_a_constant_loss_raises_on_all_ranks_before_the_others_update(comm, empt
     if loop == "buffer":  # the rank's next exchange is then before its forward pass
         model.module.register_buffer("scale", torch.ones(()))
     optimizer = SGD(model.parameters(), 0.1, momentum=0.9)
-    with pytest.raises(hpcdl.MismatchError, match=r"without a reduction[^.]*\. .{0,40}output.sum\(\) \* 0"):
+    with refused() as error:
         for step in STEPS:
             before = weights_of(model)
             optimizer.zero_grad(set_to_none=loop != "zeros")
@@ -107,6 +107,7 @@ def test_a_constant_loss_raises_on_all_ranks_before_the_others_update(comm, empt
             (torch.tensor(0.0, requires_grad=True) if (step, comm.rank) == (empty_step, 1) else loss).backward()
             optimizer.step()
     assert weights_of(model) == before
+    assert "output.sum() * 0" in str(error.value)
     assert comm.rank or step == empty_step
 
 

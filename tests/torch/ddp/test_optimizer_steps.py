@@ -3,12 +3,9 @@
 import copy
 import warnings
 from collections import OrderedDict
-from contextlib import nullcontext
 from functools import partial
-from math import inf
 
 import pytest
-from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -17,8 +14,7 @@ from torch.optim import SGD, Optimizer  # noqa: E402
 from training import assert_follows, data, everything, flat, loss_of, network, same  # noqa: E402
 
 import hpcdl.horovod as hvd  # noqa: E402
-from hpcdl import HpcdlError, MismatchError, allreduce, barrier  # noqa: E402
-
+from hpcdl import HpcdlError, MismatchError, allreduce  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)

@@ -29,7 +29,7 @@ from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E
 from hpcdl.torch.ddp import parallel  # noqa: E402
 from hpcdl.torch.ddp.buckets import MIB, default_caps, group  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
-from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction  # noqa: E402
+from hpcdl.torch.ddp.optimizer_overlap import EarlyCopies  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
 from hpcdl.train.loop import Run  # noqa: E402
@@ -50,13 +50,13 @@ def nodes(comm, monkeypatch):
 @pytest.fixture
 def all_in_backward(monkeypatch):
     """An optimiser sends ahead only from hooks that run after its roll call has completed: wait for that."""
-    arrived = EarlyReduction.on_gradient
+    arrived = EarlyCopies.on_gradient
 
     def arrive_and_wait(ahead, number):
         arrived(ahead, number)
         until(lambda: ahead._barrier_work is None or ahead._barrier_work.is_completed())
 
-    monkeypatch.setattr(EarlyReduction, "on_gradient", arrive_and_wait)
+    monkeypatch.setattr(EarlyCopies, "on_gradient", arrive_and_wait)
 
 
 def wide():

@@ -12,6 +12,7 @@ from torch import nn  # noqa: E402
 from torch.nn.utils import prune  # noqa: E402
 from training import flat, same  # noqa: E402
 
+from hpcdl import MismatchError  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -145,15 +146,13 @@ def sharpness_aware_step(wrapper, optimizer, by_derivative):
 
 @pytest.mark.parametrize("by_derivative", [False, True])
 def test_each_rank_may_perturb_its_weights_between_two_passes_but_not_drift(comm, by_derivative):
-    from hpcdl import MismatchError
-
     wrapper = DistributedDataParallel(Model(), comm)
     optimizer = torch.optim.SGD(wrapper.parameters(), 0.1)
     torch.manual_seed(comm.rank)
     for _ in range(8):
         sharpness_aware_step(wrapper, optimizer, by_derivative)
     assert same(comm, flat(wrapper))
-    wrapper.module.first.bias.data += comm.rank
-    with pytest.raises(MismatchError, match="as first.bias shows"):
-        for _ in wrapper.parameters():  # they take turns
-            sharpness_aware_step(wrapper, optimizer, by_derivative)
+    for parameter in wrapper.parameters():
+        parameter.data += comm.rank
+    with pytest.raises(MismatchError, match="not have the same parameters"):
+        sharpness_aware_step(wrapper, optimizer, by_derivative)

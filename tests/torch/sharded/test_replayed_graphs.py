@@ -1,10 +1,13 @@
 """A replayed graph runs no hook and keeps its addresses. A ShardedOptimizer still follows one process, or refuses."""
 
+from functools import partial
+
 import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch import nn  # noqa: E402
+from torch.nn.utils import clip_grad_norm_  # noqa: E402
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 from torch.utils._pytree import tree_leaves, tree_map_only  # noqa: E402
 
@@ -56,7 +59,7 @@ def trained(comm, loop, options=None):
 
     def update():
         if loop in ("clip", "skip"):
-            clip = getattr(optimizer, "clip_grad_norm_", lambda most: nn.utils.clip_grad_norm_(model.parameters(), most))
+            clip = optimizer.clip_grad_norm_ if options is not None else partial(clip_grad_norm_, model.parameters())
             if not clip(0.1).isfinite():
                 return
         scaler.step(optimizer)

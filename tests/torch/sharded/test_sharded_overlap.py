@@ -1,8 +1,5 @@
 """With overlap=True a ShardedOptimizer exchanges while the model computes, and still takes the plain loop's steps."""
 
-import copy
-import io
-import os
 import random
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -17,7 +14,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from pretended import on_nodes  # noqa: E402
 from sharding import ADAMW, FUSED, SGD, WHOLE, Network, Twins, act, close, words  # noqa: E402
 from torch import nn  # noqa: E402
-from torch.nn.utils import clip_grad_norm_, parameters_to_vector  # noqa: E402
+from torch.nn.utils import clip_grad_norm_  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from hpcdl.torch import (  # noqa: E402
@@ -318,7 +315,9 @@ def test_a_step_returns_with_the_new_parameters(nodes, slow_network):
     twins = Twins(nodes, **OVERLAP)
     for _ in range(3):
         twins.train(1)
-        close([*map(torch.Tensor.detach, twins.ours.parameters())], [*map(torch.Tensor.detach, twins.plain.parameters())])
+        close(
+            [*map(torch.Tensor.detach, twins.ours.parameters())], [*map(torch.Tensor.detach, twins.plain.parameters())]
+        )
         assert {*map(type, twins.ours.parameters())} == {nn.Parameter}
 
 

@@ -40,7 +40,7 @@ COLUMNS = 509
 """A prime, so that no row or column of a weight matrix falls into one of them."""
 
 
-class EarlyReduction:
+class EarlyCopies:
     """Reduces copies of buckets in host memory ahead of the optimiser's step. Create it on all ranks."""
 
     def __init__(

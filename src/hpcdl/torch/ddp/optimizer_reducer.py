@@ -15,7 +15,7 @@ import hpcdl
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.gradients import can_take_result
-from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction
+from hpcdl.torch.ddp.optimizer_overlap import EarlyCopies
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped
 from hpcdl.torch.ddp.status import GlobalStatus, Status
 from hpcdl.torch.gradients import stored_values
@@ -47,19 +47,19 @@ class StepReducer(Reducer):
         self._summed: set[int] = set()
         """The ids of the parameters whose gradient contains a sum over the ranks."""
         self._sends_ahead = sends_ahead
-        self._early_reduction: EarlyReduction | None = None
+        self._early_copies: EarlyCopies | None = None
         super().__init__(named_parameters, comm, **options)
         self.guards_sums = False  # `sums_once` does that here
         self.skips = Skips() if compares_skips else None
 
     def _build_buckets(self, named_parameters: NamedTensors, existing_buckets: list[Bucket]) -> None:
         """Also create the copies that are sent during backward, if they can be."""
-        if self._early_reduction:
-            self._early_reduction.finish(keep=False)
+        if self._early_copies:
+            self._early_copies.finish(keep=False)
         super()._build_buckets(named_parameters, existing_buckets)
         sends_ahead = self._sends_ahead and self._between_nodes and self.allreduce.any_order
-        self._early_reduction = (
-            EarlyReduction(self.buckets, self.gradients, self.allreduce, self.comm, self.control_comm)
+        self._early_copies = (
+            EarlyCopies(self.buckets, self.gradients, self.allreduce, self.comm, self.control_comm)
             if sends_ahead
             else None
         )
@@ -74,7 +74,7 @@ class StepReducer(Reducer):
     def _sum_buckets(self, buckets: Sequence[Bucket]) -> None:
         """Take the sums of the copies that are still valid, and reduce the other buckets."""
         super()._sum_buckets(
-            self._early_reduction.finish() if self._early_reduction and self.hook is self.allreduce else buckets
+            self._early_copies.finish() if self._early_copies and self.hook is self.allreduce else buckets
         )
 
     @staticmethod
@@ -130,8 +130,8 @@ class StepReducer(Reducer):
                     f"{slot.name} has got gradients from more than backward_passes_per_step={self.passes} backward "
                     "passes before step(): pass a larger number, or call optimizer.zero_grad() to start again"
                 )
-        if self._early_reduction and self.hook is self.allreduce and index < self._first_table:
-            self._early_reduction.on_gradient(index)
+        if self._early_copies and self.hook is self.allreduce and index < self._first_table:
+            self._early_copies.on_gradient(index)
 
     def _keep(self, index: int, parameter: Tensor) -> None:
         """Give a new gradient memory of its own, and note its tensor if passes are counted."""
