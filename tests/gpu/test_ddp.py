@@ -313,6 +313,25 @@ def test_buffers_are_copied_by_few_calls_while_backwards_kernels_are_pending(
     assert torchdevice.waits_for(stream) == waits and check_consistent(net, comm) is None
 
 
+def test_a_training_pass_gets_rank_0s_buffers_without_a_wait(comm, gpu, stream, auto_by_nccl, torchdevice):
+    layer, x = nn.Linear(3, 1, device=gpu), torch.ones(3, device=gpu)
+    layer.register_buffer("scale", torch.ones(3, device=gpu))
+    layer.register_forward_pre_hook(lambda _, inputs: inputs[0] * layer.scale)
+    model = DistributedDataParallel(layer, comm)
+    model(x).sum().backward()
+    for step, evaluates in enumerate([False, True, False]):
+        model.zero_grad()
+        layer.scale.fill_(step + 10 * comm.rank)
+        waits = torchdevice.waits_for(stream)
+        if evaluates:
+            with torch.no_grad():
+                model(x)
+        loss = model(x).sum()
+        assert torchdevice.waits_for(stream) == waits
+        loss.backward()
+        assert layer.weight.grad.tolist() == [[step] * 3]
+
+
 @pytest.mark.parametrize("when", ["before forward", "through data", "during backward"])
 def test_ranks_whose_parameters_differ_are_found(comm, gpu, stream, when):
     layer, x = nn.Linear(3, 1, bias=False, device=gpu), torch.ones(3, device=gpu)

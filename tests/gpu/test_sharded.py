@@ -1,7 +1,6 @@
 """A ShardedOptimizer on GPUs follows a plain loop on the CPU."""
 
 from functools import partial
-from importlib import import_module
 
 import pytest
 
@@ -48,9 +47,7 @@ def test_a_checkpoint_moves_between_the_cpu_and_gpus(comm, folder, gpu, make):
 @kinds
 @pytest.mark.exhaustive(but="side")
 def test_overlapped_steps(comm, gpu, stream, make):
-    import_module("torch.distributed.optim")  # what that scripts must not make step() wait
     twins = Twins(comm, make, partial(Network, dtype=torch.float32), gpu, overlap=True, bucket_cap_mb=2e-4).train(3)
-    assert type(twins.ours.expert.weight) is not torch.nn.Parameter  # it is on its way
     with torch.cuda.stream(torch.cuda.Stream()):
         twins.check(ROUNDING)
     alias = twins.ours.expert.weight.detach()

@@ -125,7 +125,9 @@ def loop(case, model, call, rank, size, seen, no_sync=nullcontext):
             if case.checkpoint == "reentrant" or case.derivative.startswith("func_"):  # which torch refuses
                 model.checkpoint = "none"
             x = torch.linspace(-1, rank + 1, 12, dtype=torch.float64).view(4, 3).requires_grad_()
+            model.train(case.buffers != "constant")  # else the call would broadcast that buffer
             seen.append(DERIVATIVES[case.derivative](call, x).detach())
+            model.train()
             model.checkpoint = case.checkpoint
 
     passes = 1 if case.accumulation == "none" else 2
@@ -221,8 +223,6 @@ def on_ranks(case, comm, compiler=lambda function: function, **options):
         model = getattr(call, "module", call)
         no_sync = getattr(call, "no_sync", getattr(optimizer, "no_sync", nullcontext))
         compiler(run_loop)(loop(case, model, call, comm.rank, comm.size, seen, no_sync), model, optimizer, seen)
-        if case.route == "sharded":
-            optimizer.wait_for_parameters()
     return seen, hpcdl.sent_bytes() - before
 
 
@@ -231,6 +231,7 @@ def check(case, comm, tolerance=1e-12, **options):
     seen, sent = on_ranks(case, comm, **options)
     # The sharded optimiser's bytes also depend on which parameters get a gradient in each pass.
     sends_differently = case.loss in ("two_losses", "backward_to_some") or case[:2] == ("sharded", "forces")
+    sends_differently |= case.buffers == "constant"  # each forward pass of a loss broadcasts it
     plain_loss = case.loss if sends_differently else "ordinary"
     _, plain_sent = on_ranks(case._replace(derivative="none", loss=plain_loss), comm)
     expected = in_one_process(case, comm.size)[comm.rank]

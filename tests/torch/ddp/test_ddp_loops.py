@@ -253,11 +253,11 @@ def test_short_gradients_may_begin_to_share_memory_in_a_later_step(comm):
             torch.testing.assert_close(ours.grad, comm.allreduce(right.grad) / 2)
 
 
-def test_sharpness_aware_training_learns_its_option(comm):
+def test_weights_that_differ_in_every_pass_are_told_of_the_option(comm):
     model = DistributedDataParallel(nn.Linear(3, 1, bias=False), comm)
     model(torch.ones(3)).backward()
     model.module.weight.detach().add_(comm.rank + 1)
-    with pytest.raises(hpcdl.MismatchError, match="sharpness-aware training, pass compare_parameters=False"):
+    with pytest.raises(hpcdl.MismatchError, match=r"If the ranks may differ.*pass compare_parameters=False"):
         model(torch.ones(3)).backward()
 
 

@@ -1,6 +1,7 @@
 """Models as libraries build them, converted and wrapped, train as one process does on the whole batch."""
 
 import copy
+import gc
 import pickle
 import threading
 
@@ -427,7 +428,7 @@ WRAPPERS = {
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("is_converted_first", [True, False])
-def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm, wrapper, is_converted_first):
+def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm, request, wrapper, is_converted_first):
     def bare(channels):
         return nn.BatchNorm2d(channels, affine=False, track_running_stats=False)
 
@@ -436,6 +437,8 @@ def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm
     model, other = (convert(copy.deepcopy(plain)) if is_converted_first else copy.deepcopy(plain) for _ in range(2))
     trained = ([each for each in module.parameters() if each.requires_grad] for module in (plain, model))
     reference, inner = (torch.optim.SGD(parameters, 0.1) for parameters in trained)
+    request.addfinalizer(gc.unfreeze)
+    gc.freeze()  # which hides all objects from a search of the heap
     optimizers = reference, WRAPPERS[wrapper](inner, model, comm)
     if not is_converted_first:
         model, other = convert(model), convert(other)
@@ -445,6 +448,7 @@ def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm
             module(x).sin().mean().backward()
             optimizer.step()
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
+    other(batch(0, comm)[1])
     assert type(other[1]) is nn.SyncBatchNorm
 
 

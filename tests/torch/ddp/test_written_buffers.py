@@ -100,6 +100,8 @@ def test_one_rank_may_evaluate_and_take_derivatives_alone(comm, alone):
         model.scale.fill_(step + comm.rank)
         loss = loss_of(wrapper.train())
         assert model.scale.tolist() == [step] * 4
+        if comm.rank == alone:
+            loss_of(wrapper.eval())  # which is not the pass that trains
         loss.backward()
 
 

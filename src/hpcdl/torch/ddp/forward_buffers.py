@@ -34,9 +34,6 @@ class ForwardBuffers:
         self._is_accumulating = False
         """Whether a pass under `no_sync()` has run since the last reduction. torch broadcasts only before the first."""
         self._reductions = reducer.reductions
-        self._last_mode_was_eval = False
-        self._trains_in_eval_mode = False
-        """Whether the pass before the last reduction was in evaluation mode."""
         self._before_evaluation: dict[str, Tensor] | None = None
 
     def before_forward(self) -> None:
@@ -47,13 +44,10 @@ class ForwardBuffers:
         if self._reductions != reducer.reductions:
             self._reductions = reducer.reductions
             self._is_accumulating = False
-            self._trains_in_eval_mode = self._last_mode_was_eval
         if not torch.is_grad_enabled():
             self._before_evaluating()
             return
-        self._last_mode_was_eval = not self._wrapped.module.training
-        is_training = self._trains_in_eval_mode or not self._last_mode_was_eval
-        if is_training:
+        if self._wrapped.module.training or reducer.trains_in_eval_mode:
             if not self._is_accumulating and self._may_read_buffers():
                 self._broadcast()
             self._is_accumulating = not (reducer.sync.enabled and reducer.sync.required)

@@ -99,7 +99,9 @@ class Link:
         if reducer.is_dropped and not self._is_due(reducer):
             self._reducer = None
             return
-        reducer.control.may_be_derivative = not is_training
+        is_first_output = reducer.final_callback() is None
+        reducer.is_eval_pass = not is_training and (is_first_output or reducer.is_eval_pass)
+        reducer.control.may_be_derivative = reducer.is_eval_pass
         begin(reducer)
 
 

@@ -112,6 +112,8 @@ class _EarlySample(NamedTuple):
     values: Tensor
     copied: Event | None
     """None in host memory."""
+    version: int | None
+    """The parameter's version, if the copy is void once that changes."""
 
 
 class StatusExchange:
@@ -127,23 +129,24 @@ class StatusExchange:
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
         self._early_sample: _EarlySample | None = None
 
-    def sample_early(self) -> None:
+    def sample_early(self, *, is_kept: bool) -> None:
         """Set aside the next sample, unless that is done. The ranks pass if they agree in it, or else at the exchange.
 
-        So each may perturb its weights between two passes, as SAM does. And on a GPU, reading the parameter itself at
-        the end of a pass would make the host wait for all the pass's kernels.
+        On a GPU, reading the parameter itself at the end of a pass would make the host wait for all the pass's kernels.
+        A sample that `is_kept` outlasts writes, so each rank may perturb its weights between two passes, as SAM does.
         """
         if self._early_sample or not self._named_parameters:
             return
         turn, index = divmod(self._count, len(self._named_parameters))
         _, parameter = self._named_parameters[index]
+        sampled_version = None if is_kept else version(parameter)
         if parameter.is_cpu:
-            self._early_sample = _EarlySample(_sample_of(parameter, turn).clone(), None)
+            self._early_sample = _EarlySample(_sample_of(parameter, turn).clone(), None, sampled_version)
         # Autograd's thread for one GPU does not have the program's stream of another.
         elif parameter.is_cuda and parameter.device.index == torch.cuda.current_device():
             device = device_of(parameter)
             values = _sample_of(parameter, turn).clone()
-            self._early_sample = _EarlySample(values, device.record(device.current_stream()))
+            self._early_sample = _EarlySample(values, device.record(device.current_stream()), sampled_version)
 
     def exchange(self, status: Status, *, compare_parameters: bool) -> GlobalStatus:
         """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
@@ -170,7 +173,7 @@ class StatusExchange:
         if global_status.raised and global_status.completed:
             problem = "a backward pass raised on some ranks only, and they continued: let that error end the job"
             raise in_step(MismatchError(problem))
-        if global_status.sample > lowest.sample and global_status.reduces:
+        if global_status.sample > lowest.sample and global_status.reduces and not has_missed_reduction(global_status):
             name, parameter = self._named_parameters[index]
             if self._still_differs(_sample_of(parameter, turn), abstains=status.sample == ABSENT):
                 raise in_step(MismatchError(_diverged(name, global_status.updated_by, global_status.kept_by)))
@@ -186,7 +189,8 @@ class StatusExchange:
         """Put a checksum of a sample of this parameter into the status, and whether this rank has updated it."""
         _, parameter = self._named_parameters[index]
         early = self._early_sample
-        values = _download(early) if early else _sample_of(parameter, turn).cpu()
+        is_valid = early is not None and early.version in (None, version(parameter))
+        values = _download(early) if early and is_valid else _sample_of(parameter, turn).cpu()
         status.sample = crc32(lent(values).data)
         if self._version == version(parameter):
             status.kept_by = self._comm.rank
