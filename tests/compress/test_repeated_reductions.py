@@ -128,7 +128,7 @@ def test_an_uncleared_gradient_is_compressed_or_else_reported_once(comm, make_me
 def test_all_ranks_refuse_what_one_has_not_cleared_though_no_sync_came_between(comm, wrap):
     model = wrap()
     optimizer = SGD(model.parameters())
-    compressed(model, comm, SignSGD())
+    compressed(model, comm, SignSGD(), optimizer=optimizer)
     loss_of(model, comm).backward()
     if comm.rank:
         optimizer.zero_grad()
@@ -216,7 +216,7 @@ def test_a_compiled_step_is_refused_too(comm, request):
     request.addfinalizer(torch.compiler.reset)  # after this graph break, torch would skip all optimisers' steps
     model = DistributedDataParallel(Branches(), comm)
     optimizer = optim.SGD(model.parameters(), lr=0.02)
-    Compression(model, SignSGD())
+    Compression(model, SignSGD(), optimizer=optimizer)
     step = torch.compile(lambda: optimizer.step(), backend="eager")
     loss_of(model, comm).backward()
     step()
@@ -236,7 +236,7 @@ def test_a_compiled_step_keeps_its_one_graph_beside_a_gradient_that_is_never_cle
 
     model = DistributedDataParallel(Branches(), comm)
     optimizer = Plain(model.module.a.parameters(), {})
-    Compression(model, SignSGD())
+    Compression(model, SignSGD(), optimizer=optimizer)
     step = torch.compile(optimizer.step, fullgraph=True, backend="eager")
     for _ in range(3):
         optimizer.zero_grad()
@@ -293,7 +293,7 @@ def test_a_rank_that_has_joined_is_not_refused(comm, wrap):
 def test_new_buckets_change_nothing(comm, is_cleared):
     model = DistributedDataParallel(Branches(), comm, gradient_as_bucket_view=True)
     optimizer = SGD(model.parameters())
-    Compression(model, SignSGD())
+    Compression(model, SignSGD(), optimizer=optimizer)
     loss_of(model, comm).backward()
     if is_cleared:
         optimizer.zero_grad(set_to_none=False)
@@ -306,8 +306,8 @@ def test_new_buckets_change_nothing(comm, is_cleared):
 @pytest.mark.parametrize("sign", [1, -1])
 def test_a_gradient_of_one_sign_and_zeros_is_not_taken_for_cleared(comm, sign):
     model = DistributedDataParallel(nn.Linear(3, 1, bias=False), comm)
-    optimizer = SGD(model.parameters())
-    Compression(model, lossless())
+    optimizer = HEAVY(model.parameters())
+    Compression(model, lossless(), optimizer=optimizer)
     for _ in range(2):
         model(sign * torch.eye(1, 3)).sum().backward()
     with pytest.raises(RuntimeError, match="reduced again"):
@@ -318,7 +318,7 @@ def test_an_uncleared_gradient_takes_no_share_of_the_clipped_norm(comm):
     models = [DistributedDataParallel(Branches(), comm) for _ in range(2)]
     for model, factor in zip(models, (1, 100), strict=True):
         optimizer = SGD(model.module.a.parameters())
-        Compression(model, lossless(momentum=0, clip_norm=0.1))
+        Compression(model, lossless(momentum=0, clip_norm=0.1), optimizer=optimizer)
         loss_of(model, comm).backward()
         optimizer.zero_grad()
         model.module.b.weight.grad.mul_(factor)
@@ -328,8 +328,8 @@ def test_an_uncleared_gradient_takes_no_share_of_the_clipped_norm(comm):
 
 def test_a_third_reduction_is_refused_after_a_second_one_that_only_some_ranks_had_cleared(comm):
     model = DistributedDataParallel(Branches(), comm)
-    optimizer = SGD(model.parameters())
-    Compression(model, dgc())
+    optimizer = HEAVY(model.parameters())
+    Compression(model, dgc(), optimizer=optimizer)
     loss_of(model, comm).backward()
     if comm.rank:
         optimizer.zero_grad()

@@ -153,7 +153,7 @@ def test_ranks_that_differ_go_on_each_from_its_own(comm: MPI.Intracomm, folder: 
     said = refusal(comm, save_checkpoint, folder, **parts, extra=extra)
     what = "differs between ranks: rank 1 has float32 (3, 3)" if stages else "on rank 1 is not bitwise equal"
     assert f"pass models_differ=True: 'weight' {what}" in said
-    assert not os.listdir(folder)
+    assert not folder.exists()
     comm.Barrier()
     save_checkpoint(folder, **parts, extra=extra, comm=comm, models_differ=True)
     assert train(*range(6, 9))[-1] == whole
