@@ -171,7 +171,7 @@ def test_a_scheduler_that_steps_inside_join_is_an_error_in_the_next_epoch(comm):
                 scheduler.step()
 
     epoch()
-    with pytest.raises(hpcdl.MismatchError, match=r"step it outside join\(\)"):
+    with pytest.raises(hpcdl.MismatchError, match=r"scheduler alike on all, outside join\(\)"):
         epoch()
 
 
@@ -234,7 +234,7 @@ WRITES = {
 @pytest.mark.parametrize(
     ("write", "length"), [*((write, 1) for write in WRITES), ("in place", 10_000), ("new data", 10_000)]
 )
-def test_a_buffer_that_one_rank_writes_between_steps_raises_before_the_update(comm, write, length, steps_before):
+def test_a_buffer_that_one_rank_writes_between_steps_is_read_by_all(comm, write, length, steps_before):
     model = DistributedDataParallel(Scaled(length), comm)
     optimizer = SGD(model.parameters(), 0.1)
     for step in range(steps_before):
@@ -243,11 +243,7 @@ def test_a_buffer_that_one_rank_writes_between_steps_raises_before_the_update(co
         WRITES[write](model.module, 2)
         with torch.no_grad():
             model(batch(9, 0))
-    before = model.module.layer.weight.clone()
-    with pytest.raises(hpcdl.MismatchError, match=r"buffer scale,.*broadcast_parameters.*ignore=\['scale'\]"):
-        take_step(model, optimizer, batch(3, comm.rank))
-    assert model.module.layer.weight.equal(before)
-    take_step(model, optimizer, batch(3, comm.rank))
+    model(batch(3, comm.rank))
     assert model.module.scale.eq(2).all()
 
 

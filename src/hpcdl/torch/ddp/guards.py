@@ -145,6 +145,7 @@ class ReductionWatch:
             reducer = watch and watch._reducer()
             if not (watch and reducer) or reducer.is_dropped:
                 continue
+            reducer.status_exchange.drop_early_sample()
             if reducer.reduced_at <= last_step or reducer.final_callback() is not None:
                 watch._check_step(reducer, optimizer, last_step, in_closure=in_closure)
         return loss

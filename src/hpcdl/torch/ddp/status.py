@@ -148,6 +148,10 @@ class StatusExchange:
             values = _sample_of(parameter, turn).clone()
             self._early_sample = _EarlySample(values, device.record(device.current_stream()), sampled_version)
 
+    def drop_early_sample(self) -> None:
+        """Discard that sample, which an optimiser's step is about to outdate."""
+        self._early_sample = None
+
     def exchange(self, status: Status, *, compare_parameters: bool) -> GlobalStatus:
         """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
 
@@ -234,7 +238,7 @@ def _diverged(name: str, updated_by: int, kept_by: int) -> str:
         )
     return (
         f"{problem}. Call broadcast_parameters and broadcast_optimizer_state after a change on some ranks only, and "
-        "give all the same learning rate. Update only by reduced gradients: after backward, or after synchronize(). "
+        "step a scheduler alike on all, outside join(). Update only after backward, or after synchronize(). "
         "If the ranks may differ, as when processors round differently, pass compare_parameters=False"
     )
 
