@@ -154,7 +154,7 @@ def prepared_own(call, rank):
         "alltoallv": lambda: hpcdl.alltoallv(long[: 1000 * size], counts=[1000] * size),
         "plan": plan,
         "ddp": lambda: model(torch.ones(600)).sum().backward(),
-        "checkpoint": lambda: hpcdl.torch.save_checkpoint(checkpoint, model=torch.nn.Linear(2, 2)),
+        "checkpoint": lambda: hpcdl.torch.save_checkpoint(checkpoint, model=torch.nn.Linear(2, 2), models_differ=True),
     }[call]
     run()  # from now on the shortcuts know the call
     return run
