@@ -16,6 +16,7 @@ from torch import ones  # noqa: E402
 
 from hpcdl.diagnostics import record  # noqa: E402
 from hpcdl.errors import RankEndedError  # noqa: E402
+from hpcdl.launch.private import set_backend_name  # noqa: E402
 from hpcdl.torch import backend, monitored_barrier  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore::FutureWarning")]
@@ -156,7 +157,9 @@ def test_a_receive_fails_when_its_peer_has_left_the_group(world, comm, monkeypat
 
 
 @pytest.mark.skipif(torch.__version__ < "2.16", reason="this torch splits only groups that are bound to a GPU")
-def test_a_split_group_has_the_ranks_in_the_given_order(world, comm):
+@pytest.mark.parametrize("name", ["hpcdl", "gloo"])
+def test_a_split_group_has_the_ranks_in_the_given_order(world, comm, name):
+    set_backend_name(world, dist.Backend(name))  # as where it replaces gloo
     ranks = [comm.size - 1, 0] if comm.size > 1 else [0]
     for given in ranks, ranks[:1]:
         group = dist.split_group(split_ranks=[given])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
@@ -31,6 +32,10 @@ else:
 @never_compiled
 class GroupBase(Base):
     """A process group of this backend that has no operations yet."""
+
+    make_subgroup: Callable[..., GroupBase]
+    """Makes the groups of `split_group`. Whoever creates this group sets it."""
+    _is_split = False
 
     def __init__(self, comm: MPI.Intracomm, algorithm: Any, timeout_s: float, store: Any) -> None:
         super().__init__(comm.rank, comm.size)
@@ -84,10 +89,19 @@ class GroupBase(Base):
     supports_splitting = True
     supports_coalescing = supports_time_estimate = _supports_time_estimate = False
     supports_reconfigure = supports_window = False
-    _device_types = property(lambda self: [torch.device("cpu"), torch.device("cuda")])
     # C++ asks by the method; without a name the functional collectives do not find the group.
     group_name = property(lambda self: self._name)
     group_desc = property(lambda self: self._desc)
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """Empty until `split_group` has registered the group: in place of gloo, torch would attach gloo's recorder."""
+        if self._is_split:
+            try:
+                dist.get_backend(cast(Any, self))
+            except ValueError:
+                return []
+        return [torch.device("cpu"), torch.device("cuda")]
 
     def _get_backend(self, device: object) -> GroupBase:
         return self
@@ -167,11 +181,10 @@ class GroupBase(Base):
         device_types: object = None,
     ) -> GroupBase | None:
         """Return a group of these ranks of this one, in their order, or None on another rank: `dist.split_group`."""
-        from hpcdl.torch.backend.start import split
-
         if self.comm.rank not in ranks:
             return None
-        group = split(self, ranks, group_name, timeout.total_seconds(), opts)
+        group = self.make_subgroup(self, ranks, group_name, timeout.total_seconds(), opts)
+        group._is_split = True
         group.setGroupName(group_name)
         group.setGroupDesc(group_desc or f"{self._desc}:split")
         return group

@@ -78,6 +78,7 @@ def create(backend_options: Any, pg_options: Any) -> ProcessGroupHpcdl:
         install_abort_hook()
     finish_at_exit()
     group = ProcessGroupHpcdl(comm, algorithm, timeout_s, backend_options.store)
+    group.make_subgroup = split
     spans_nodes = len(group.channel.nodes) > 1
     may_warn = is_default_group and comm.rank == 0 and spans_nodes
     if may_warn and not world_name() and interface.mpi_variables():
@@ -92,7 +93,9 @@ def split(parent: Any, ranks: Sequence[int], name: str, timeout_s: float, pg_opt
     store = dist.PrefixStore(f"{name}/", parent.get_group_store())  # type: ignore[attr-defined]
     wait_for_members(store, name, ranks.index(parent.rank()), members, timeout_s)
     comm = _open_communicator(name, members, max(timeout_s, LEAST_OPENING_S))
-    return ProcessGroupHpcdl(comm, algorithm, timeout_s, store)
+    group = ProcessGroupHpcdl(comm, algorithm, timeout_s, store)
+    group.make_subgroup = split
+    return group
 
 
 def _checked(pg_options: Any) -> Options:
