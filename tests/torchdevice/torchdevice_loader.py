@@ -22,6 +22,7 @@ class Emulating(MetaPathFinder):
                     import torchdevice  # noqa: F401
 
                     execute(module)
+                    import torchdevice_batch_norm  # noqa: F401
                     import torchdevice_bindings  # noqa: F401
 
             spec.loader.exec_module = exec_module

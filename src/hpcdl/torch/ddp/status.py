@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.arrays.device import Event, device_of
 from hpcdl.arrays.torch import lent
 from hpcdl.errors import MismatchError, in_step
+from hpcdl.torch.download import Download
 from hpcdl.torch.memory import zeros
 from hpcdl.torch.objects import as_bytes
 from hpcdl.torch.private import version
@@ -109,8 +109,7 @@ _fields_of = attrgetter(*FIELD_NAMES)
 class _EarlySample(NamedTuple):
     """A copy of the elements that are compared next, made on their GPU when backward began."""
 
-    values: Tensor
-    copied: Event
+    values: Download
     version: int
 
 
@@ -155,9 +154,7 @@ class StatusExchange:
             _, parameter = self._named_parameters[index]
             # Autograd's thread for one GPU does not have the program's stream of another.
             if parameter.is_cuda and parameter.device.index == torch.cuda.current_device():
-                device = device_of(parameter)
-                values = _sample_of(parameter, turn).clone()
-                self._early_sample = _EarlySample(values, device.record(device.current_stream()), version(parameter))
+                self._early_sample = _EarlySample(Download(_sample_of(parameter, turn)), version(parameter))
 
     def exchange(self, status: Status, *, compare_parameters: bool) -> GlobalStatus:
         """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
@@ -206,7 +203,7 @@ class StatusExchange:
             is_current = early is not None and early.version == version(parameter)
             values = self._held_sample
             if values is None:
-                values = _download(early) if early and is_current else _sample_of(parameter, turn).cpu()
+                values = early.values.result() if early and is_current else _sample_of(parameter, turn).cpu()
             status.sample = crc32(lent(values).data)
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
@@ -214,14 +211,6 @@ class StatusExchange:
                 status.updated_by = self._comm.rank
         _, next_parameter = self._named_parameters[(index + 1) % len(self._named_parameters)]
         self._version = version(next_parameter)
-
-
-def _download(early: _EarlySample) -> Tensor:
-    """Return an early sample in host memory, without waiting for the kernels that came after it."""
-    device = device_of(early.values)
-    with device.using_stream(stream := device.stream("samples")):
-        early.copied.wait(stream)
-        return early.values.cpu()
 
 
 def _sample_of(parameter: Tensor, turn: int) -> Tensor:
