@@ -21,6 +21,7 @@ from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.cli.train import compare  # noqa: E402
 from hpcdl.compress import make  # noqa: E402
 from hpcdl.runtime.gpu.nccl import library as nccl  # noqa: E402
+from hpcdl.torch.learner import Learner  # noqa: E402
 from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
 from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
 from hpcdl.train.ranks.placement import moved  # noqa: E402
@@ -167,6 +168,57 @@ def test_the_host_does_not_wait_for_a_micro_batch(comm, gpu, torchdevice, kind):
             next(steps)
         waits.append(torchdevice.counts(before)["waits"])
     assert waits[1] <= waits[0] + 2  # polled events count only if they had not passed
+
+
+@pytest.mark.parametrize("norm", ["LayerNorm", "BatchNorm1d"])
+def test_a_step_makes_the_host_wait_once(comm, gpu, torchdevice, take_route, norm):
+    take_route("ipc")
+    layers = [each for _ in range(4) for each in (torch.nn.Linear(6, 6), getattr(torch.nn, norm)(6))]
+    data = numbers(64, 6, seed=0), torch.arange(64) % 6
+    trained = make_run(
+        Task("waits", lambda: torch.nn.Sequential(*layers), train=data), comm, batch_size=16, device="cuda"
+    )
+    steps = trained.strategy.steps()
+    for _ in range(3):
+        before = torchdevice.counts()
+        next(steps)
+    assert torchdevice.counts(before)["waits"] <= 1
+
+
+def test_a_loss_is_read_while_the_kernels_after_it_are_pending(gpu):
+    model = torch.nn.Linear(1, 1, device=gpu)
+    learner = Learner(model, torch.optim.SGD(model.parameters()))
+    losses = [learner.backpropagate(model.bias.sum() * 0 + number) for number in (3, 5)]
+    torch.cuda._sleep(2_000_000_000)
+    later = torch.cuda.current_stream().record_event()
+    assert [each.item() for each in learner.on_host([*losses])] == [3, 5]
+    assert not later.query()
+    assert learner.on_host([losses[0] * 2])[0].item() == 6
+
+
+@pytest.mark.parametrize("layout", ["contiguous", "channels last", "expanded", "pinned"])
+def test_a_long_batch_arrives_whole_whatever_is_moved_after_it(gpu, stream, layout):
+    arranged = {
+        "contiguous": lambda x: x,
+        "channels last": lambda x: x.contiguous(memory_format=torch.channels_last),
+        "expanded": lambda x: x[:1].expand_as(x),
+        "pinned": lambda x: x.pin_memory(),
+    }[layout]
+    batches = [arranged(numbers(8 * 3 * 32, 32, seed=seed).view(8, 3, 32, 32)) for seed in range(4)]
+    copies = [torch.empty_like(batch, device=gpu) for batch in batches]
+    torch.cuda._sleep(20_000_000)
+    for batch, copy in zip(batches, copies, strict=True):
+        on_gpu = moved(batch, device_of(gpu))
+        assert on_gpu.stride() == copy.stride()
+        copy.copy_(on_gpu)
+        del on_gpu  # its memory must not go to the next batch before that copy has run
+        device_of(gpu).stream("batches").synchronize()
+    assert all(copy.cpu().equal(batch) for batch, copy in zip(batches, copies, strict=True))
+
+
+def test_a_long_batch_is_copied_beside_the_kernels_before_it(gpu, torchdevice):
+    moved(torch.ones(1 << 15), device_of(gpu))
+    assert torchdevice.pending(device_of(gpu).stream("batches")) == 1
 
 
 def test_a_class_takes_a_gpu_as_fit_does_and_with_device_none_the_model_stays_where_it_is(comm, gpu):

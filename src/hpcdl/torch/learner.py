@@ -9,9 +9,11 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakTensorKeyDictionary
 
 from hpcdl.arrays.device import device_of
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
+from hpcdl.torch.download import Download
 from hpcdl.torch.finite import is_finite
 from hpcdl.torch.gradients import Gradients, stored_values
 from hpcdl.torch.optim.scaler import GradScaler
@@ -80,6 +82,7 @@ class Learner:
         self.steps = 0
         self.not_finite: tuple[int, str | None] | None = None
         """The first step with a non-finite loss, and the first parameter with a non-finite gradient in that step."""
+        self._downloads = WeakTensorKeyDictionary()
 
     @property
     def lr(self) -> float:
@@ -94,12 +97,23 @@ class Learner:
         """Accumulate the gradient of the samples' mean loss times `weight`, and return that weighted loss."""
         with self.autocast():
             loss = self.loss(self.model, samples) * weight
-        return self.backpropagate(loss).item()
+        return self.on_host([self.backpropagate(loss)])[0].item()
 
     def backpropagate(self, loss: Tensor) -> Tensor:
         """Run backward with loss scaling. Return the loss as a detached tensor, since reading it waits for a GPU."""
+        value = loss.detach()
+        if value.is_cuda:
+            self._downloads[value] = Download(value)
         (self.scaler.scale(loss) if self.scaler else loss).backward()  # type: ignore[no-untyped-call]
-        return loss.detach()
+        return value
+
+    def on_host(self, losses: Sequence[Tensor]) -> list[Tensor]:
+        """Return results of `backpropagate` on the host, while a GPU is still busy with the last backward pass."""
+        # The last comes first, as the wait for it covers the others.
+        return [loss if loss.is_cpu else self._download_of(loss).result() for loss in reversed(losses)][::-1]
+
+    def _download_of(self, loss: Tensor) -> Download:
+        return self._downloads.pop(loss, None) or Download(loss)  # a strategy's own `backward` may return another
 
     def zero_grad(self) -> None:
         """Drop the gradients of the last step."""

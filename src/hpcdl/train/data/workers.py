@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import threading
@@ -45,6 +46,7 @@ def make_loader(
 
 
 def _init_worker(dataset: Any, initialise: Callable[[int], None] | None, seed: int, worker: int) -> None:
+    gc.freeze()  # freeing the parent's pinned or GPU memory would call CUDA, which a forked process cannot
     _ignore_scheduler_signals()
     object.__setattr__(get_worker_info(), "dataset", dataset)  # the task's code expects its own dataset there
     reseed(seed_of(seed, worker))

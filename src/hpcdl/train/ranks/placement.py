@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 AUTO = "auto"
+STAGED_BYTES = 64 << 10
+"""CUDA copies up to this much from pageable memory without waiting for the stream."""
 
 
 # ---- the rank's device -----------------------------------------------------------------------------------------------
@@ -140,7 +142,7 @@ def _on_device(function: Callable[[Any, Any], Any], device: Device, model: Any, 
 def moved(batch: Any, device: Device) -> Any:
     """Return a batch with its tensors on a GPU, in containers of the same types. The host does not wait."""
     if isinstance(batch, Tensor):
-        return batch.to(device.name, non_blocking=True)
+        return _uploaded(batch, device)
     if callable(getattr(type(batch), "to", None)):  # a PackedSequence, say, keeps its sizes on the host
         return batch.to(device.name)
     if isinstance(batch, list | tuple):
@@ -157,6 +159,22 @@ def moved(batch: Any, device: Device) -> Any:
             object.__setattr__(duplicate, name, moved(getattr(batch, name), device))  # it may be frozen
         return duplicate
     return batch
+
+
+def _uploaded(tensor: Tensor, device: Device) -> Tensor:
+    """Return a tensor on the GPU. A long one is copied from pinned memory, while the kernels before it still run."""
+    is_plain = (
+        type(tensor) is Tensor and tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_quantized)
+    )
+    if not (is_plain and tensor.is_cpu and tensor.nbytes > STAGED_BYTES) or tensor.requires_grad:
+        return tensor.to(device.name, non_blocking=True)
+    with device.using_stream(uploads := device.stream("batches")):
+        pinned = tensor if tensor.is_pinned() else torch.empty_like(tensor, pin_memory=True).copy_(tensor)
+        uploaded = pinned.to(device.name, non_blocking=True)
+    stream = device.current_stream()
+    device.order(uploads, stream)
+    device.protect(uploaded, stream)
+    return uploaded
 
 
 def sum_losses(losses: Sequence[float | Tensor]) -> float:

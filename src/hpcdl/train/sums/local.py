@@ -41,7 +41,7 @@ class LocalSums(Sums[Share]):
             value, count = self.strategy.backward(micro, batch.expected)  # type: ignore[arg-type]
             losses.append(value)
             targets += count
-        total = sum_losses(losses) * batch.expected * loss.targets_per_sample
+        total = sum_losses(self.strategy.learner.on_host(losses)) * batch.expected * loss.targets_per_sample
         counts = [batch.samples, targets]
         if self.pooled and not loss.counts_samples:
             with self.waiting():
