@@ -175,14 +175,19 @@ def test_a_step_makes_the_host_wait_once(comm, gpu, torchdevice, take_route, nor
     take_route("ipc")
     layers = [each for _ in range(4) for each in (torch.nn.Linear(6, 6), getattr(torch.nn, norm)(6))]
     data = numbers(64, 6, seed=0), torch.arange(64) % 6
-    trained = make_run(
-        Task("waits", lambda: torch.nn.Sequential(*layers), train=data), comm, batch_size=16, device="cuda"
-    )
+
+    def loss(model, batch):
+        scores = model(batch[0])
+        return {"loss": torch.nn.functional.cross_entropy(scores, batch[1]), "seven": scores.new_full((), 7)}
+
+    counted = Task("waits", lambda: torch.nn.Sequential(*layers), train=data, loss=loss)
+    trained = make_run(counted, comm, batch_size=16, device="cuda")
     steps = trained.strategy.steps()
     for _ in range(3):
         before = torchdevice.counts()
-        next(steps)
+        sums = next(steps).sums
     assert torchdevice.counts(before)["waits"] <= 1
+    assert sums["sum of seven"] == 7 * sums["weight of seven"] > 0
 
 
 def test_a_loss_is_read_while_the_kernels_after_it_are_pending(gpu):
