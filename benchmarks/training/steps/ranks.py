@@ -118,10 +118,7 @@ class Rounds:
     def round(self) -> None:
         """Time each way once, in a new order: a step can slow down the next, through the heap or by idling."""
         for name, step in self._order.sample([*self.steps.items()], len(self.steps)):
-            if name == "sharded":  # its step ends in the next forward pass, so it is timed between two others
-                step()
-            else:
-                comm.Barrier()
+            comm.Barrier()
             sent_before = sent_bytes()
             self.began = perf_counter()
             step()
@@ -182,11 +179,9 @@ def main() -> None:
         return step
 
     def settle() -> None:
-        """Outside the timing, complete the sharded step, and free torch's gradients so that more ways fit in memory."""
+        """Outside the timing, free torch's gradients so that more ways fit in memory."""
         for name, model in models.items():
-            if name == "sharded":
-                model.state_dict()
-            elif name.startswith(("alone", "gloo", "backend")):
+            if name.startswith(("alone", "gloo", "backend")):
                 model.zero_grad()
 
     models = {name: make(name) for name in options.ways if name != "train"}

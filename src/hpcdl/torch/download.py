@@ -12,7 +12,7 @@ class Download:
 
     def __init__(self, tensor: Tensor) -> None:
         device = device_of(tensor)
-        self._copy = tensor.to("cpu", non_blocking=True)
+        self._copy = tensor.to("cpu", non_blocking=True, copy=True)
         self._copied = device.record(device.current_stream())
 
     def result(self) -> Tensor:
