@@ -420,3 +420,17 @@ def test_one_core_for_a_gpu_is_warned_of(comm, gpu, monkeypatch):
     monkeypatch.setattr("hpcdl.torch.ddp.overlap.usable_cores", lambda: 1)
     with nullcontext() if comm.rank else pytest.warns(RuntimeWarning, match="--cpus-per-task"):
         DistributedDataParallel(network(gpu), comm=comm)
+
+
+def test_on_one_rank_the_wrapper_neither_waits_nor_copies(gpu, torchdevice):
+    module = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2)).to(gpu)
+    x, found = torch.arange(12.0, device=gpu).view(3, 4), []
+    for is_wrapped in False, True:
+        model = DistributedDataParallel(module, MPI.COMM_SELF) if is_wrapped else module
+        for _ in range(2):
+            module.zero_grad()
+            before = torchdevice.counts()
+            model(x).square().sum().backward()
+        counts = torchdevice.counts(before)
+        found.append((counts["kernels"], counts["waits"], [each.grad.tolist() for each in module.parameters()]))
+    assert found[1] == found[0]

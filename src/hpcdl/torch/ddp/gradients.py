@@ -147,6 +147,13 @@ class Gradients:
         """Return whether every parameter has a gradient."""
         return all(_exist(map(_gradient_of, self._parameters)))
 
+    def are_plain(self) -> bool:
+        """Return whether the way through the buckets would keep each `.grad` as it is, and refuse none."""
+        gradients = [*map(_gradient_of, self._all.parameters)]
+        if self.as_views or not (gradients and self._all.are_like_views(*gradients)):
+            return False
+        return len({*_addresses(gradients)}) == len(gradients)
+
     def is_supplied(self, index: int) -> bool:
         """Return whether this `.grad` was there before the pass, outside all buckets, and can take the result."""
         parameter = self._slots[index].parameter
