@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.arrays.device import Event, device_of
 from hpcdl.arrays.torch import lent
 from hpcdl.errors import MismatchError, in_step
+from hpcdl.torch.download import Download
 from hpcdl.torch.memory import zeros
 from hpcdl.torch.objects import as_bytes
 from hpcdl.torch.private import version
@@ -107,11 +107,9 @@ _fields_of = attrgetter(*FIELD_NAMES)
 
 
 class _EarlySample(NamedTuple):
-    """A copy of the elements that are compared next, made on their device before the exchange."""
+    """A copy of the elements that are compared next, made before the exchange."""
 
-    values: Tensor
-    copied: Event | None
-    """None in host memory."""
+    values: Download
     version: int | None
     """The parameter's version, if the copy is void once that changes."""
 
@@ -139,14 +137,15 @@ class StatusExchange:
             return
         turn, index = divmod(self._count, len(self._named_parameters))
         _, parameter = self._named_parameters[index]
-        sampled_version = None if is_kept else version(parameter)
-        if parameter.is_cpu:
-            self._early_sample = _EarlySample(_sample_of(parameter, turn).clone(), None, sampled_version)
         # Autograd's thread for one GPU does not have the program's stream of another.
-        elif parameter.is_cuda and parameter.device.index == torch.cuda.current_device():
-            device = device_of(parameter)
-            values = _sample_of(parameter, turn).clone()
-            self._early_sample = _EarlySample(values, device.record(device.current_stream()), sampled_version)
+        if parameter.is_cpu or (parameter.is_cuda and parameter.device.index == torch.cuda.current_device()):
+            values = Download(_sample_of(parameter, turn))
+            self._early_sample = _EarlySample(values, None if is_kept else version(parameter))
+
+    def wait_for_sample(self) -> None:
+        """Wait for the kernels before an early sample. That time is no wait for other ranks."""
+        if self._early_sample:
+            self._early_sample.values.result()
 
     def drop_early_sample(self) -> None:
         """Discard that sample, which an optimiser's step is about to outdate."""
@@ -194,7 +193,7 @@ class StatusExchange:
         _, parameter = self._named_parameters[index]
         early = self._early_sample
         is_valid = early is not None and early.version in (None, version(parameter))
-        values = _download(early) if early and is_valid else _sample_of(parameter, turn).cpu()
+        values = early.values.result() if early and is_valid else _sample_of(parameter, turn).cpu()
         status.sample = crc32(lent(values).data)
         if self._version == version(parameter):
             status.kept_by = self._comm.rank
@@ -202,16 +201,6 @@ class StatusExchange:
             status.updated_by = self._comm.rank
         _, next_parameter = self._named_parameters[(index + 1) % len(self._named_parameters)]
         self._version = version(next_parameter)
-
-
-def _download(early: _EarlySample) -> Tensor:
-    """Return an early sample in host memory, without waiting for the kernels that came after it."""
-    if early.copied is None:
-        return early.values
-    device = device_of(early.values)
-    with device.using_stream(stream := device.stream("samples")):
-        early.copied.wait(stream)
-        return early.values.cpu()
 
 
 def _sample_of(parameter: Tensor, turn: int) -> Tensor:
