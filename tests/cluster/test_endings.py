@@ -12,11 +12,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from job_scripts import install, template
+from job_scripts import closing_line, install, template
 from ulfm import IS_OURS, PYTHON
 
 from cluster import stops
-from cluster.endings import CASES, COMPLETED, DIE_UNDER_LINUXPROC, FAILED, LAUNCHERS, REQUEUED, TABLE, keeps_the_rule
+from cluster.endings import (
+    CANCELLED,
+    CASES,
+    COMPLETED,
+    DIE_UNDER_LINUXPROC,
+    FAILED,
+    LAUNCHERS,
+    REQUEUED,
+    TABLE,
+    keeps_the_rule,
+)
 from cluster.hosts import NAMES, pids
 from cluster.slurm import LINUXPROC, PMIX, PREEMPTION, PREEMPTION_BY_JOBS_SIGNAL, TASKS, Slurm, missing, until
 from cluster.test_jobs import OFI, WANTED, variables
@@ -304,10 +314,15 @@ def result_of(results, name, launcher, version):
     return result
 
 
-def assert_ended(result, state, saved):
+CLOSING = {COMPLETED: "finished", FAILED: "failed|stopped", REQUEUED: "stopped|reached", CANCELLED: "stopped from"}
+"""How the closing line begins, by the job's state."""
+
+
+def assert_ended(result, state, saved, is_closed=True):
     assert result.state == state, result.log
     assert saved is None or result.saved == saved, result.log
     assert ("is queued again" in result.log) == (state == REQUEUED), result.log
+    assert re.match(CLOSING[state], closing_line(result.log)) or not is_closed, result.log
     assert "a save may be incomplete" not in result.log or (state == REQUEUED and not saved), result.log
 
 
@@ -321,7 +336,8 @@ def expected(name, launcher):
 @pytest.mark.exhaustive(but=IN_CI)
 @pytest.mark.parametrize(("name", "launcher", "version"), [(*case, "today") for case in CASES])
 def test_a_job_ends_as_its_row_says(results, name, launcher, version):
-    assert_ended(result_of(results, name, launcher, version), *expected(name, launcher))
+    result = result_of(results, name, launcher, version)
+    assert_ended(result, *expected(name, launcher), is_closed=name != "script-KILL-running")
 
 
 @default_site

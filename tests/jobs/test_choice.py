@@ -96,7 +96,7 @@ def test_the_launch_line_suits_the_site_and_its_mpi(name):
     mpi, variables, answers, line = SITES[name]
     launch = chosen(mpi, variables | {"SLURM_CPUS_PER_TASK": "3", "SLURM_EXPORT_ENV": "NONE"}, answers)
     assert " ".join(launch.launcher) == line
-    assert launch.summary() == f"mine, job 7: 8 ranks on h[1-3], {launch.mpi.vendor}, {line}"
+    assert launch.summary() == f"8 ranks on h[1-3], {launch.mpi.vendor}, {line}"
     assert (launch.variables["OMP_NUM_THREADS"], launch.variables["SLURM_EXPORT_ENV"]) == ("3", "ALL")
     assert launch.variables.get("SRUN_CPUS_PER_TASK") == ("3" if line.startswith("srun") else None)
     assert ("MPIR_CVAR_CH4_NETMOD" in launch.variables) == (name == "MPICH from pip, placed")

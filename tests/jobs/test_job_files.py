@@ -117,7 +117,7 @@ def test_the_program_saves_before_the_limit_without_help_from_the_shell(tmp_path
     text = f"{head}\n" + line.replace("@", f'"$PYTHON"{command.rstrip()}', 1) + "\necho goes on\n"
     squeue = "until [ -e ready ]; do sleep 0.02; done; echo 0:00"
     run = finished(tmp_path, text, "wait", programs={"squeue": squeue}, **ARRAY)
-    assert (run.status, run.lines) == (75, ["saved", "Stopped (status 75): job 7 is queued again."])
+    assert (run.status, run.lines) == (75, ["saved"]) and "by SIGUSR1, since the time limit is near" in run.log
     assert run.requeued == ["requeue 7_1"] and not run.leftovers
 
 

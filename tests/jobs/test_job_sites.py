@@ -109,6 +109,22 @@ def test_the_memory_is_asked_for_in_sbatchs_units(tmp_path, monkeypatch, capsys)
         assert "--mem: expected a size such as" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("words", "cpus", "counts_cores"),
+    [("--nodes 2x4", 12, True), ("--nodes 1x96", 1, False), ("--cpus-per-task 48", 48, False)],
+)
+def test_ranks_on_cpus_divide_whole_cores_unless_they_need_the_threads(
+    words, cpus, counts_cores, tmp_path, monkeypatch, capsys
+):
+    options = written(SITES["JUWELS"], words, tmp_path, monkeypatch, capsys, device=())[1]
+    assert f"cpus-per-task={cpus}" in options and ("threads-per-core=1" in options) == counts_cores
+
+
+def test_cores_that_the_user_has_named_are_not_reduced(tmp_path, monkeypatch, capsys):
+    _, options, said = written(SITES["Frontier"], "--cpus-per-task 8", tmp_path, monkeypatch, capsys)
+    assert "cpus-per-task=8" in options and "fewer --cpus-per-task" in said
+
+
 def test_without_details_of_a_large_node_the_job_asks_for_few_cores(tmp_path, monkeypatch, capsys):
     assert "cpus-per-task=7" in written(SITES["LUMI"]._replace(node=""), "", tmp_path, monkeypatch, capsys)[1]
 
@@ -156,7 +172,11 @@ SINFO = "echo 'fast 3 64+ 2-00:00:00 gpu:a100:4(S:0-1)'; echo 'short* 1 16 30:00
         ("", "nodes=1 ntasks-per-node=2 time=00:30:00"),
         ("cuda.py --time 36h", "partition=fast nodes=2 gpus-per-node=4 cpus-per-task=16 time=36:00:00"),
         ("array.py", "partition=fast gpus-per-node=4"),
-        ("plain.py", "nodes=1 cpus-per-task=1"),
+        ("plain.py", "nodes=1 cpus-per-task=8"),
+        ("--nodes 1x1", "cpus-per-task=16"),
+        ("--nodes 1x3 --cpus-per-task 2", "cpus-per-task=2"),
+        ("cuda.py --cpus-per-task 3", "gpus-per-node=4 cpus-per-task=3"),
+        ("--nodes 1x2 --cpus-per-task 9", ""),
         ("cuda.py --device cpu --nodes 1x8 --account a", "ntasks-per-node=8 account=a"),
         *((words, "") for words in ("--time 1h", "--nodes 2x2", "--partition none", "--partition short --device gpu")),
     ],

@@ -7,13 +7,22 @@ import pytest
 from job_scripts import ARRAY, JOB, Run, finished, template
 
 from hpcdl.jobs import job
-from hpcdl.jobs.outcome import Outcome
+from hpcdl.jobs.closing import Closer
+from hpcdl.jobs.outcome import CANCELLATION, LIMIT, Outcome
 from hpcdl.jobs.requeue import Requeuer
 
 pytestmark = pytest.mark.real_start
 
 # A letter for each run: its stop is unconfirmed or confirmed, it is preempted, or it loses a node.
 HISTORIES = ["uuu", "uucuuu", "uupuuu", "uuluuu", "pppp", "cccc"]
+# Or it runs into its time limit, stops for that limit, finishes, fails, or is cancelled.
+OUTCOMES = {
+    "t": Outcome(143, ended_by=LIMIT),
+    "s": Outcome(75, True, has_stopped_for_limit=True),
+    "0": Outcome(0, has_stopped_for_limit=True),
+    "1": Outcome(1, has_stopped_for_limit=True),
+    "x": Outcome(143, ended_by=CANCELLATION),
+}
 
 
 def is_last(history):
@@ -25,11 +34,16 @@ def stop(tmp_path, monkeypatch):
     """Return a function that plays one run of hpcdl start, and returns whether the job is queued again."""
     monkeypatch.setattr(os, "environ", JOB | {"SLURM_SUBMIT_DIR": str(tmp_path)})
     monkeypatch.setattr(job, "requeue", lambda is_too_late: True)
+    monkeypatch.setattr(job, "is_requeued", lambda: False)
 
-    def play(letter):
-        requeuer = Requeuer()
+    def play(letter, most_at_limit=0):
+        requeuer = Requeuer(most_at_limit)
         monkeypatch.setattr(job, "was_preempted", lambda: letter == "p")
-        return letter == "l" or requeuer.requeue(Outcome(75, True, is_confirmed=letter == "c"), lambda: False)
+        if letter == "l":
+            return True
+        closer = Closer(requeuer)
+        closer.close(OUTCOMES.get(letter, Outcome(75, True, is_confirmed=letter == "c")), lambda: False)
+        return closer.is_queued
 
     return play
 
@@ -44,6 +58,34 @@ def test_only_the_third_unconfirmed_stop_in_a_row_ends_the_job(stop, tmp_path, c
             if is_last(history[:run]):
                 break
         assert not [*tmp_path.iterdir()]
+
+
+def test_a_chain_ends_with_its_program_or_after_that_many_limits_whatever_else_has_requeued_it(stop, tmp_path, capsys):
+    random = Random(0)
+    for _ in range(200):
+        most = random.randint(1, 4)
+        history = "".join(random.choices("tttscpl", k=8)) + random.choice("01x")
+        for restarts, letter in enumerate(history):
+            os.environ["SLURM_RESTART_COUNT"] = str(restarts)
+            is_used_up = sum(map(history[: restarts + 1].count, "ts")) > most
+            goes_on = letter not in "01x" and not is_used_up
+            assert stop(letter, most) == goes_on, (history, most)
+            assert ("is used up" in capsys.readouterr().err) == is_used_up
+            if not goes_on:
+                break
+        assert not [*tmp_path.iterdir()]
+
+
+def test_without_the_option_only_a_program_that_stops_continues_past_the_limit(stop, capsys):
+    assert stop("s") and not stop("t")
+    assert "--requeue-at-limit N continues" in capsys.readouterr().err
+
+
+def test_a_chain_whose_count_cannot_be_stored_still_ends(stop):
+    os.environ["SLURM_SUBMIT_DIR"] += "/missing"
+    for restarts in range(4):
+        os.environ["SLURM_RESTART_COUNT"] = str(restarts)
+        assert stop("t", 3) == (restarts < 3)
 
 
 def test_the_tasks_of_an_array_are_counted_apart(stop):

@@ -173,11 +173,13 @@ def supervise(pid, line):
         with suppress(OSError):
             line.send(b"%d" % (ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status))
 
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     threading.Thread(target=report).start()
     with suppress(OSError):
         while number := line.recv(1):
-            with suppress(ProcessLookupError):
-                os.kill(pid, number[0])
+            with suppress(ProcessLookupError, FileNotFoundError), open(f"/proc/{pid}/comm") as name:
+                # A reporter leaves it to mpiexec to signal its rank too, as a member of the group.
+                os.kill(0 if name.read() == "hpcdl-reporter\n" else pid, number[0])
     os.killpg(0, signal.SIGKILL)
 
 

@@ -19,6 +19,8 @@ from hpcdl.testing.launch import environment, marked_pids, mpiexec
 JOBS = ROOT / "jobs"
 JOB = {"SLURM_JOB_NAME": "mine", "SLURM_JOB_ID": "7", "SLURM_TASKS_PER_NODE": "2", "SLURM_JOB_NODELIST": "h1"}
 ARRAY = {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
+NOTE = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d \S+, job [\d_]+, run \d+: ")
+"""How hpcdl's lines in a job's log begin."""
 COMMAND = r'(?:exec|"\$\{launch\[@\]\}") '
 """How the one command of a template begins."""
 UNESCAPES = 'if [ "${2-}" = -Sc ]; then set -- "$1" "${@:4}"; set -- "${@#+}"; fi\n'
@@ -47,6 +49,11 @@ STAND_INS = {
         *) shift; echo "started: $*" ;;
     esac""",
 }
+
+
+def closing_line(log):
+    """Return hpcdl's last line in a job's log, without its beginning and the run's duration."""
+    return re.sub(r" after \d+:\d\d:\d\d", "", re.findall(f"(?m){NOTE.pattern}(.*)", log)[-1])
 
 
 def install(folder, **programs):
@@ -133,7 +140,12 @@ class Run:
     @property
     def lines(self):
         """The log without the lines that hpcdl adds."""
-        return [line for line in self.log.splitlines() if not line.startswith(("mine, job 7: ", "job 7: "))]
+        return [line for line in self.log.splitlines() if not NOTE.match(line)]
+
+    @property
+    def closing(self):
+        """The log's closing line, without its time, its job and its duration."""
+        return closing_line(self.log)
 
     @property
     def requeued(self):

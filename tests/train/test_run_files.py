@@ -9,6 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train import Callback, Run, Task, fit  # noqa: E402
 from hpcdl.train.callbacks import KeepBest  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
@@ -229,6 +230,31 @@ def test_a_kill_between_two_renames_leaves_no_record_beside_other_weights(comm, 
 
 
 # ---- going back ------------------------------------------------------------------------------------------------------
+
+
+def test_a_requeued_job_resumes_its_own_checkpoint_and_no_other_runs(comm, folder, monkeypatch):
+    class OneStep(Callback):
+        def on_epoch(self, run, figures):
+            run.stop("the time limit")
+
+    def first_step(job, restarts, name="saved", **options):
+        monkeypatch.setenv("SLURM_JOB_ID", job)
+        monkeypatch.setenv("SLURM_RESTART_COUNT", str(restarts))
+        run = Run(TASK, config(epochs=9, checkpoint=folder / name, **options), comm, callbacks=[OneStep()])
+        assert run.fit().status == 0
+        return run.resumed_from.step if run.resumed_from else 0
+
+    assert [first_step("7", restarts) for restarts in (0, 1, 3)] == [0, 1, 2]
+    for job, restarts, options in ("8", 4, {}), ("7", 3, {}), ("7", 0, {}), ("7", 4, {"lr": 0.5}):
+        with pytest.raises(CheckpointError, match="holds checkpoints: pass --resume"):
+            first_step(job, restarts, **options)
+    assert first_step("8", 0, resume=True) == 3
+    with pytest.raises(CheckpointError, match="holds checkpoints: pass --resume"):
+        first_step("7", 4)  # another job has continued it meanwhile
+
+    (folder / "cut" / "checkpoint-000001").mkdir(parents=True, exist_ok=True)  # by a lost node, in the first save
+    comm.Barrier()
+    assert [first_step("9", restarts, "cut") for restarts in (1, 2)] == [0, 1]
 
 
 def test_a_requeued_job_goes_back_only_once(comm, folder, monkeypatch):

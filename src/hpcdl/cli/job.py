@@ -14,8 +14,9 @@ from collections.abc import Mapping
 from importlib.resources import files
 from pathlib import Path
 
-from hpcdl.cli.arguments import parse_nodes, quantity, time_limit
+from hpcdl.cli.arguments import count, parse_nodes, quantity, time_limit
 from hpcdl.cli.collective_errors import Refused
+from hpcdl.cli.start import REQUEUE_HELP
 from hpcdl.jobs.slurm import Partition, partitions, refusal_of, usable_cores
 from hpcdl.utils.redaction import scrubbed
 
@@ -38,7 +39,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
     option("program", nargs="?", type=Path, help="the default program; GPUs are requested if it mentions cuda or cupy")
     option("--nodes", type=parse_nodes, metavar="NxR", help="N nodes of R ranks (default: 2x2, or a rank per GPU)")
+    option("--cpus-per-task", type=count, metavar="N", help="cores for each rank (default: its share of a node's)")
     option("--time", type=time_limit, help="the time limit, such as 30min, 12h or 1-12:00:00 (default: 1h)")
+    option("--requeue-at-limit", type=count, metavar="N", help=REQUEUE_HELP)
     option("--mem", type=memory, help="memory per node, such as 64G, or 0 for all of it (default: the site's)")
     option(
         "--device", choices=("cpu", "gpu"), help="whether to request GPUs (default: as the program suggests, else cpu)"
@@ -91,11 +94,16 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
         if sizes[0] > (max_ranks := match.most_gpus if gpu else match.most_cpus):
             node_limit = f"{max_ranks} ranks a node{', a GPU each' * gpu}"
             raise Refused(f"{description}: --nodes can have at most {node_limit}, got {sizes[0]}")
+        if sizes[0] * (arguments.cpus_per_task or 1) > match.most_cpus:
+            share = f"at most {match.most_cpus // sizes[0]:g} for {sizes[0]} ranks a node"
+            raise Refused(f"{description}: --cpus-per-task can be {share}, got {arguments.cpus_per_task}")
     note(description if match else "sinfo shows no partition here, so the sizes are not checked")
-    note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
-    cores, has_threads = usable_cores(partition) if gpu else (0, False)
+    cores, has_threads = usable_cores(partition) if gpu or match else (0, False)
+    # The ranks divide a node's cores. In a GPU job each gets one GPU's share, which leaves the others' to other jobs.
+    cpus = arguments.cpus_per_task or max(1, cores // max(partition.gpus * gpu, sizes[0]))
+    fits_cores = sizes[0] * cpus <= cores
     needs_no_name = site_picks_partition or partition.is_default
-    # None and False keep the template's line as it is. A GPU job gives each rank one GPU's share of the cores.
+    # None and False keep the template's line as it is.
     options: dict[str, object] = {
         "account": arguments.account,
         "partition": arguments.partition if needs_no_name else partition.name,
@@ -103,19 +111,20 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
         "constraint": arguments.constraint,
         "nodes": len(sizes),
         "ntasks-per-node": sizes[0],
-        "cpus-per-task": False,
-        "threads-per-core": has_threads and 1,  # else --cpus-per-task counts hardware threads
+        "cpus-per-task": cpus,
+        "threads-per-core": has_threads and fits_cores and 1,  # else --cpus-per-task counts hardware threads
         "mem": arguments.mem,
-        "gpus-per-node": False,
+        "gpus-per-node": gpu and sizes[0],
         "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",
     }
-    if gpu:
-        options["cpus-per-task"] = max(1, cores // max(partition.gpus, sizes[0]))
-        options["gpus-per-node"] = sizes[0]
-    return accepted(options, match.name) if match else options
+    if match:
+        options = accepted(options, match.name, may_have_fewer_cores=not arguments.cpus_per_task)
+    layout = f"--nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu})"
+    note(f"the job has {layout}, --cpus-per-task {options['cpus-per-task']}, {seconds / 60:g}min")
+    return options
 
 
-def accepted(options: dict[str, object], partition: str) -> dict[str, object]:
+def accepted(options: dict[str, object], partition: str, *, may_have_fewer_cores: bool) -> dict[str, object]:
     """Return options that sbatch accepts, trying fewer cores and an explicit partition. Warn if there are none.
 
     `options` are tested with `sbatch --test-only`, and returned unchanged if no variant passes. `partition` is the name
@@ -124,15 +133,17 @@ def accepted(options: dict[str, object], partition: str) -> dict[str, object]:
     cores = options["cpus-per-task"]
     assert isinstance(cores, int)
     reason = None
+    # Some sites reserve cores without reporting it: Frontier keeps one in eight for the system.
+    shares = (8, 7, 4) if may_have_fewer_cores else (8,)
     for name in dict.fromkeys((options["partition"], partition)):
-        # Some sites reserve cores without reporting it: Frontier keeps one in eight for the system.
-        for core_count in dict.fromkeys(cores and max(1, cores * eighths // 8) for eighths in (8, 7, 4)):
+        for core_count in dict.fromkeys(max(1, cores * eighths // 8) for eighths in shares):
             tried = options | {"partition": name, "cpus-per-task": core_count}
             words = [f"--{key}={checked(f'--{key}', str(value))}" for key, value in tried.items() if value]
             if (refusal := refusal_of(words)) is None:
                 return tried
             reason = reason or refusal
     remedy = "--account, --qos or --constraint" + ", or less --mem" * bool(options["mem"])
+    remedy += ", or fewer --cpus-per-task" * (cores > 1)
     note(f"warning: sbatch would refuse this job ({reason}); your site may need {remedy}")
     return options
 
@@ -165,8 +176,11 @@ def loaded_modules() -> str:
     return " ".join(names)
 
 
-def filled(template: str, options: Mapping[str, object], program: Path | None) -> str:
-    """Return the job script: `template` with the sbatch options, this Python, the loaded modules and the program."""
+def filled(template: str, options: Mapping[str, object], program: Path | None, requeues: int | None = None) -> str:
+    """Return the job script: `template` with the sbatch options, this Python, the loaded modules and the program.
+
+    `requeues` is the value of --requeue-at-limit.
+    """
     # Each key is a piece of the template, and its value is the replacement.
     changes = {
         "${MODULES-}": f"${{MODULES-{shlex.quote(loaded_modules())}}}",
@@ -180,6 +194,8 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
     if program:
         path = checked("the program's path", str(program.resolve()))
         changes["\ndone\n"] = f"\ndone\n[ $# -gt 0 ] || set -- {shlex.quote(path)}\n"
+    if requeues:
+        changes["-m hpcdl start "] = f"-m hpcdl start --requeue-at-limit {requeues} "
     # Substitute in one pass, so that an inserted value is never mistaken for a placeholder.
     return re.sub("|".join(map(re.escape, changes)), lambda match: changes[match[0]], template)
 
@@ -200,9 +216,10 @@ def run(arguments: argparse.Namespace) -> int:
         source = program.read_text(errors="replace") if program else ""
     except OSError as error:
         raise Refused(f"{program}: {error.strerror}") from error
-    text = filled(template, sbatch_options(arguments, source), program)
-    if program and "preemption" not in source:
-        note(f"{program} does not use hpcdl.preemption(), so it must finish within the time limit")
+    text = filled(template, sbatch_options(arguments, source), program, arguments.requeue_at_limit)
+    if program and "preemption" not in source and not arguments.requeue_at_limit:
+        remedy = "if it saves and resumes by itself, add --requeue-at-limit N"
+        note(f"{program} does not use hpcdl.preemption(), so it must finish within the time limit; {remedy}")
     if isinstance(sys.stdout, io.TextIOWrapper):  # paths must keep their bytes, whatever the terminal's encoding
         sys.stdout.reconfigure(encoding=sys.getfilesystemencoding())
     print(text, end="")

@@ -18,8 +18,8 @@ def terminal() -> os.terminal_size | None:
     isatty() is wrong under mpiexec: MPICH gives its ranks pipes even on a terminal, and Open MPI gives them
     pseudo-terminals even when it writes to a file. So under a launcher, this checks the launcher's standard output.
     """
-    # Three ancestors are enough to reach mpiexec through a wrapper shell and MPICH's proxy.
-    launchers = [pid for pid, name in islice(_ancestors(), 3) if name.startswith(LAUNCHERS)]
+    # Four ancestors are enough to reach mpiexec through a reporter, a wrapper shell and MPICH's proxy.
+    launchers = [pid for pid, name in islice(_ancestors(), 4) if name.startswith(LAUNCHERS)]
     with suppress(OSError, ValueError):
         if not launchers:
             return os.get_terminal_size(sys.stdout.fileno())

@@ -23,6 +23,7 @@ from hpcdl.comm import errors as verdict
 from hpcdl.comm.launch import classify, under_launcher
 from hpcdl.diagnostics.job_abort import abort_job, report
 from hpcdl.errors import VariableError
+from hpcdl.jobs.job_report import report_failure
 from hpcdl.utils.logs import speaker
 from hpcdl.utils.redaction import remember_words
 
@@ -219,4 +220,5 @@ def die(error: BaseException) -> int:
             sys.stderr.write("\033[?25h")
             sys.stderr.flush()
         abort_job(comm, status)
+    report_failure(status)
     return status

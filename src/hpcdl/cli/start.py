@@ -8,12 +8,12 @@ import shlex
 
 from hpcdl.cli.arguments import count, parse_seconds
 from hpcdl.cli.collective_errors import Refused
-from hpcdl.jobs import job
-from hpcdl.jobs.site import CONTAINER_REMEDY, JobError
-from hpcdl.jobs.start import TRAIN, start
+from hpcdl.jobs.site import CONTAINER_REMEDY
+from hpcdl.jobs.start import TRAIN, is_tool, start
 
 SWITCHES = ("-h", "--help", "--dry-run", "--survive")
-VALUED = ("--stop-before", "--launcher-args", "--batch-per-rank", "--epilog")
+VALUED = ("--stop-before", "--requeue-at-limit", "--launcher-args", "--batch-per-rank", "--epilog")
+REQUEUE_HELP = "queue the job again at its time limit, at most N times; for a program that saves and resumes by itself"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -23,12 +23,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "In a SLURM job: run a program on all ranks, as hpcdl run does, by the launcher that suits the MPI or by "
         "$LAUNCH. The ranks get SIGUSR1 before the time limit, when the job gets it, or when the file "
         "hpcdl-JOBID.stop appears in the folder of submission. If they then exit with status 75, the job is queued "
-        "again. In an array, {} in the arguments is this task's word of $VALUES. The exit status is that of the ranks. "
+        "again. In an array, {} in the arguments is this task's word of $VALUES. The exit status is that of the ranks, "
+        "and the log's last line says how the job has ended. Options of hpcdl run, such as --tee 3, may follow these. "
         "The commands of hpcdl other than train save nothing, and so run until the limit."
     )
     option, margin = parser.add_argument, "2min, or a quarter of the limit"
     option("--dry-run", action="store_true", help="print the launch line, and do not run it")
     option("--stop-before", type=parse_seconds, metavar="TIME", help=f"time to save in ({margin}); 0s: no signal")
+    option("--requeue-at-limit", type=count, metavar="N", help=REQUEUE_HELP)
     option("--epilog", metavar="COMMAND", help="bash to run after the ranks have ended, and before the requeue")
     option("--launcher-args", type=shlex.split, default=[], metavar="WORDS", help="more arguments for srun or mpiexec")
     option("--batch-per-rank", type=count, metavar="N", help="give synchronous hpcdl train a batch of N x ranks")
@@ -55,8 +57,8 @@ def run(arguments: argparse.Namespace) -> int:
         raise Refused("--batch-per-rank applies only to -m hpcdl train")
     if arguments.stop_before and arguments.survive:
         raise Refused("--stop-before excludes --survive, whose ranks do not save on a signal")
-    try:
-        return start(arguments)
-    except JobError as error:
-        job.report(f"job {os.environ['SLURM_JOB_ID']}: {error}")
-        return 1
+    if arguments.requeue_at_limit and arguments.survive:
+        raise Refused("--requeue-at-limit excludes --survive, whose ranks are ended before the limit")
+    if arguments.requeue_at_limit and is_tool(arguments.program):
+        raise Refused("--requeue-at-limit needs a program that resumes, which of hpcdl's commands only train does")
+    return start(arguments)

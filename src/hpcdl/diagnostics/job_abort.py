@@ -36,6 +36,7 @@ ULFM_TURN_S, ULFM_TURNS = 1.0, 10
 _console: list[tuple[int, str]] = []
 _ends_job = True
 _stop_checks: list[Callable[[], bool]] = []
+_abort_listeners: list[Callable[[int], None]] = []
 
 
 def also_report_to(descriptor: int, note: str) -> None:
@@ -75,6 +76,11 @@ def ends_job() -> bool:
 def spare_while(is_requested: Callable[[], bool]) -> None:
     """Have `is_stopping` ask this function. hpcdl run calls it on all ranks."""
     _stop_checks[:] = [is_requested]
+
+
+def tell_before_abort(listener: Callable[[int], None]) -> None:
+    """Have `abort_job` call this function with the status."""
+    _abort_listeners[:] = [listener]
 
 
 def may_raise_in_waits() -> bool:
@@ -124,6 +130,8 @@ def abort_job(world: MPI.Intracomm, status: int) -> None:
     """End all ranks, once the launcher has forwarded this rank's output."""
     try:
         wait_until_read()
+        for listener in _abort_listeners:  # not sooner: the report of a peer's death, the likely cause, comes first
+            listener(status)
         # Under ULFM, Open MPI 5's mpiexec may hang, or return 0, if several ranks abort at the same moment.
         if os.environ.get("OMPI_MCA_mpi_ft_enable", "0") not in ("0", "false"):  # noqa: SIM112
             time.sleep(ULFM_TURN_S * min(world.rank, ULFM_TURNS))

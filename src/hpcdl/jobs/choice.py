@@ -60,8 +60,8 @@ class Launch:
 
     def summary(self, sweep_value: str | None = None) -> str:
         """Return the first line of the job's log. It has none of the program's arguments, which may be secrets."""
-        name, job, nodes = (self.variables.get(f"SLURM_JOB_{key}", "") for key in ("NAME", "ID", "NODELIST"))
-        parts = [f"{name}, job {job}: {self.ranks} ranks on {nodes}, {self.mpi.vendor}, {' '.join(self.launcher)}"]
+        job, nodes = (self.variables.get(f"SLURM_JOB_{key}", "") for key in ("ID", "NODELIST"))
+        parts = [f"{self.ranks} ranks on {nodes}, {self.mpi.vendor}, {' '.join(self.launcher)}"]
         if task := self.variables.get("SLURM_ARRAY_TASK_ID"):
             parts.append(f"array task {self.variables.get('SLURM_ARRAY_JOB_ID', job)}_{task}")
         if sweep_value is not None:

@@ -40,15 +40,17 @@ class Record(NamedTuple):
     left_s: float | None
 
 
-def report(text: str) -> None:
-    """Write a line to the job's log."""
-    with suppress(OSError):  # as when SLURM has already ended the tee that we write to
-        print(scrubbed(text), file=sys.stderr, flush=True)
+def restarts() -> int:
+    """Return how often the job has been queued again before this run."""
+    return int(os.environ.get("SLURM_RESTART_COUNT") or 0)
 
 
 def note(text: str) -> None:
-    """Write a line about this job to its log."""
-    report(f"job {os.environ['SLURM_JOB_ID']}: {text}")
+    """Write a line about this job to its log, with the time and the number of the run."""
+    run = f"{os.environ.get('SLURM_JOB_NAME', 'hpcdl')}, job {os.environ['SLURM_JOB_ID']}, run {restarts() + 1}"
+    with suppress(OSError):  # as when SLURM has already ended the tee that we write to
+        sys.stderr.write(f"{time.strftime('%F %T')} {run}: {scrubbed(text)}\n")  # one write, amid the ranks' output
+        sys.stderr.flush()
 
 
 def warn(text: str) -> None:
@@ -96,6 +98,12 @@ def is_ending() -> bool:
 def has_timed_out() -> bool:
     """Return whether SLURM is ending the job because of its time limit."""
     return _squeue("-o", "%A %r")[-1:] == ["TimeLimit"]
+
+
+def is_requeued() -> bool:
+    """Return whether SLURM has queued the job again since this run began, as it does for a lost node."""
+    count = "".join(_squeue("-O", "JobID,RestartCnt")[1:])
+    return count.isdecimal() and int(count) > restarts()
 
 
 def was_preempted() -> bool | None:

@@ -1,4 +1,4 @@
-"""What a rank tells its job: that it listens for SIGUSR1, that it is stopping, and that it has stopped.
+"""What a rank tells its job: that it listens for SIGUSR1, that it is stopping, and that it has stopped or failed.
 
 $HPCDL_REPORT is the address of hpcdl start, as in TOKEN@IP:PORT,IP:PORT, or the absolute path of a folder, with a slash
 at its end. `jobs/report.py` is the other side. Under mpiexec each rank also has a `jobs/reporter.py`.
@@ -14,6 +14,8 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+
+from hpcdl.comm.launch import classify
 
 VARIABLE, RANK_VARIABLE = "HPCDL_REPORT", "_HPCDL_REPORT"
 """The destination, as the job sets it and as a rank keeps it until it listens."""
@@ -34,17 +36,19 @@ local_addresses: dict[str, str] = {}
 """For each address of hpcdl start that has answered, this node's end of the connection."""
 
 
-def send(destination: str, event: str, number: int = 0, *, pid: int | None = None, rank: int | None = None) -> str:
+def send(
+    destination: str, event: str, number: int = 0, text: str = "", *, pid: int | None = None, rank: int | None = None
+) -> str:
     """Send one line about the rank with this process ID, by default this process, to hpcdl start.
 
     Return the answer: "ok", "wait", "noted", or "" if it cannot be reached. Each line has a connection of its own, so
     none must stay open for days, and no node needs a socket for each rank.
     """
-    if os.path.isabs(destination):
+    if not destination or os.path.isabs(destination):
         return ""
     token, _, places = destination.partition("@")
     sender = f"{socket.gethostname()}:{pid or os.getpid()}{'' if rank is None else f'/{rank}'}"
-    line = f"{token} {sender} {event} {number}\n"
+    line = f"{token} {sender} {event} {number} {text}\n"
     deadline = time.monotonic() + (RETRY_S if local_addresses else 0)
     while True:
         for place in sorted(places.split(","), key=lambda place: place not in local_addresses):
@@ -52,7 +56,7 @@ def send(destination: str, event: str, number: int = 0, *, pid: int | None = Non
             try:
                 with socket.create_connection((address, int(port)), TIMEOUT_S) as connection:
                     local_address = connection.getsockname()[0]
-                    connection.sendall(line.encode())
+                    connection.sendall(line.encode("ascii", "backslashreplace"))
                     answer = connection.recv(8).decode(errors="replace")
             except OSError as error:
                 if isinstance(error, ConnectionRefusedError) and place in local_addresses:  # hpcdl start has ended
@@ -174,8 +178,22 @@ def report_stopped(number: int) -> bool:
     return _leave_note("stopped")
 
 
+def report_failure(status: int) -> None:
+    """Report that this rank ends with this status, and the type of the exception that it is handling, if any.
+
+    The exception's text is left out, since it may quote the program's arguments.
+    """
+    destination = _destination or os.environ.get(RANK_VARIABLE, "")  # a command such as hpcdl bench never listens
+    if status == STOPPED:
+        return
+    error = sys.exception() or getattr(sys, "last_exc", None)
+    has_raised = error is not None and not isinstance(error, SystemExit)
+    text = f"raised {type(error).__name__}" if has_raised else f"exited with status {status}"
+    send(destination, "failed", status, text, rank=classify().rank if _rank is None else _rank)
+
+
 def _send_event(event: str, number: int = 0) -> str:
-    return send(_destination, event, number, rank=_rank) if _destination else ""
+    return send(_destination, event, number, rank=_rank)
 
 
 def _leave_note(name: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import inf
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGUSR1
 from typing import NamedTuple
 
@@ -12,7 +13,11 @@ KILLED = (128 + SIGKILL, 128 + SIGTERM)
 """The statuses of ranks that a launcher ends, mostly because of something else."""
 LOST_PEER = 14
 """Open MPI's MPI_ERR_UNKNOWN, with which it aborts a rank when a peer's socket closes."""
+SIGTERM_DELAY_S = 2.0
+"""How much sooner SLURM's SIGTERM may reach a rank than hpcdl start."""
 UNSAVED_AT_LIMIT = "the time limit has come before all ranks have exited, so a save may be incomplete"
+
+LIMIT, CANCELLATION = "limit", "cancellation"
 
 
 @dataclass
@@ -48,6 +53,10 @@ class Report:
     """Whether a program that ignores SIGTERM has exited with 0."""
     has_timed_out: bool = False
     """Whether SLURM is ending the job at its time limit, after which it may be queued again."""
+    failure: str = ""
+    """The first one, such as "rank 3 on h2 raised ValueError"."""
+    failed_at: float = inf
+    """When it was reported, by `time.monotonic`."""
 
     def stopped_senders(self) -> set[str]:
         """Return the ranks that have stopped, including those that have left by os._exit(75)."""
@@ -65,12 +74,20 @@ class Outcome(NamedTuple):
     requeue: bool = False
     warning: str = ""
     """For the log, where the status needs an explanation."""
-    is_queued: bool = False
-    """Whether the job has been queued again already, since SLURM was about to kill it."""
     is_confirmed: bool = True
     """For a stop: whether each rank's program has exited by itself, and so has had its chance to save."""
     seems_preempted: bool = False
     """Whether the job's steps have had a preemption's signal."""
+    ended_by: str = ""
+    """LIMIT or CANCELLATION if that has come while the program was running."""
+    failure: str = ""
+    """For a job that has failed: which rank did so first, and how."""
+    has_stopped_for_limit: bool = False
+    """Whether the request to stop has come from the time limit."""
+
+    def is_at_limit(self) -> bool:
+        """Return whether the time limit has ended the run, or has made it stop."""
+        return self.ended_by == LIMIT or (self.requeue and self.has_stopped_for_limit)
 
 
 def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled: bool) -> Outcome:
@@ -118,6 +135,16 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
         silent = f"{report.size - len(report.ends)} of {report.size} ranks have" if report.ends else "the ranks have"
         return Outcome(0, warning=f"{silent} sent no report, so the status 0 is only the launcher's")
     return Outcome(0)
+
+
+def is_cut_off(report: Report, status: int, terminated_at: float) -> bool:
+    """Return whether the program had neither failed nor finished when SLURM's SIGTERM came, at that time.
+
+    Whatever it does afterwards may be its answer to the signal, or to the death of a peer.
+    """
+    if status == 0:
+        return SIGTERM in report.signals and not report.has_finished
+    return report.failed_at > terminated_at - SIGTERM_DELAY_S
 
 
 def _unfinished_warning(report: Report, launcher_status: int, failures: list[int], all_ended_well: bool) -> str:

@@ -10,12 +10,13 @@ from functools import partial
 
 from hpcdl.jobs import job
 from hpcdl.jobs.choice import OPEN_MPI, is_srun
+from hpcdl.jobs.closing import Closer
+from hpcdl.jobs.failure import SrunLog
 from hpcdl.jobs.idle_step import idle_step, python_tool
 from hpcdl.jobs.job_report import REQUESTS, STOPPED, VARIABLE
-from hpcdl.jobs.outcome import Outcome, Report, decide
+from hpcdl.jobs.outcome import CANCELLATION, LIMIT, Outcome, Report, decide, is_cut_off
 from hpcdl.jobs.partial_stop import PartialStop
 from hpcdl.jobs.report import Collector
-from hpcdl.jobs.requeue import Requeuer
 from hpcdl.jobs.site import Mpi
 from hpcdl.jobs.supervisor import Supervisor, lasted
 
@@ -31,7 +32,7 @@ def run_ranks(
     python_command: list[str],
     variables: Mapping[str, str],
     mpi: Mpi,
-    requeuer: Requeuer,
+    closer: Closer,
     *,
     is_plain: bool = False,
     may_filter: bool = False,
@@ -45,8 +46,10 @@ def run_ranks(
     """
     variables = dict(variables)
     report = Report()
-    collector = Collector(report)
     is_mpiexec = not is_srun(launcher)
+    # Under mpiexec, srun's tasks are MPI's daemons.
+    launchers_failure = str if is_mpiexec else SrunLog().first_failure
+    collector = Collector(report, launchers_failure)
     if is_mpiexec and mpi.vendor == OPEN_MPI:
         variables = _shielded_daemons(mpi) | variables
     elif is_mpiexec and mpi.vendor == "MPICH" and is_plain and not may_filter:  # so the ranks reset their mask
@@ -68,10 +71,11 @@ def run_ranks(
     def may_requeue_at_limit() -> bool:
         return (requeues_at_limit or supervisor.is_asked) and job.has_timed_out()
 
-    partial_stop = PartialStop(collector, requeuer, may_requeue_at_limit)
+    partial_stop = PartialStop(collector, closer, may_requeue_at_limit)
 
     def pass_on(number: int) -> None:
         """Bring a signal that SLURM has sent to the job to the ranks of mpiexec. Those of srun have had it."""
+        job.note(f"the job has got {signal.Signals(number).name}, which asks the ranks to stop")
         is_preemption = number == signal.SIGTERM and not supervisor.is_cancelled
         report.is_preempted |= is_preemption
         if number == signal.SIGTERM:
@@ -82,7 +86,7 @@ def run_ranks(
         if supervisor.is_cancelled and not (is_ready() and job.is_ending()):
             supervisor.terminate()
         elif is_mpiexec:
-            supervisor.request_stop()
+            supervisor.request_stop("mpiexec cannot pass that signal on")
 
     def on_step_signal(number: int) -> None:
         if not supervisor.is_cancelled:  # else this process has had SLURM's SIGTERM too
@@ -121,23 +125,30 @@ def run_ranks(
         status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready, blocks_sigterm=is_shielded)
     if is_overdue():  # its status is only its answer to our signal
         status = 128 + signal.SIGKILL
-    if partial_stop.is_queued:
-        return Outcome(STOPPED, is_queued=True)
+    if closer.is_closed:
+        return Outcome(STOPPED if closer.is_queued else status)
     has_stopped = report.stopped_senders() - report.left_waiting or status == STOPPED
     report.is_preemption_denied = report.is_preempted and job.was_preempted() is False
     is_only_warned = report.is_preemption_denied and not has_stopped
     report.is_preempted &= not is_only_warned
     judge = partial(decide, report, status, is_asked=supervisor.is_asked)
     may_requeue = judge(is_cancelled=False).requeue or report.is_stopping()
-    # Only a requeue depends on the job's state. SLURM signals the ranks before this process, so it is asked.
-    if may_requeue and (supervisor.is_cancelled or job.is_ending()):
+    # SLURM signals the ranks before this process, so it is asked, unless the program has simply finished.
+    is_ending = supervisor.is_cancelled or (bool(may_requeue or status or report.signals) and job.is_ending())
+    if may_requeue and is_ending:
         report.is_preempted = False
         report.has_timed_out = may_requeue_at_limit()
         supervisor.is_cancelled = not report.has_timed_out
     outcome = judge(is_cancelled=supervisor.is_cancelled or (is_only_warned and not report.has_timed_out))
     if outcome.warning and can_report and (is_mpiexec or outcome.status == STOPPED):
         job.warn(outcome.warning)
-    return outcome._replace(seems_preempted=report.is_preempted)
+    outcome = outcome._replace(seems_preempted=report.is_preempted, failure=report.failure or launchers_failure())
+    outcome = outcome._replace(has_stopped_for_limit=report.has_timed_out)
+    has_saved_in_time = outcome.requeue and outcome.is_confirmed
+    terminated_at = min(partial_stop.terminated_at, time.monotonic())
+    if is_ending and not has_saved_in_time and is_cut_off(report, outcome.status, terminated_at):
+        return outcome._replace(ended_by=LIMIT if report.has_timed_out or job.has_timed_out() else CANCELLATION)
+    return outcome
 
 
 def _shielded_daemons(mpi: Mpi) -> dict[str, str]:

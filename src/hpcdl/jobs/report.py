@@ -6,7 +6,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
@@ -24,8 +24,10 @@ SENDERS = 64
 class Collector:
     """Builds a `Report` from the lines that arrive."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: Report, launchers_failure: Callable[[], str] = str) -> None:
+        """`launchers_failure` returns the first failure that the launcher has named so far, if any."""
         self.report = report
+        self._launchers_failure = launchers_failure
         self._has_failed = self._has_exited_75 = self._has_ignored = False
         self._token = secrets.token_hex(16)  # only the job's processes know it
         self._lock = threading.Lock()
@@ -37,7 +39,7 @@ class Collector:
         self._rank_of: dict[str, int] = {}
         self._is_closed = False
 
-    def record(self, sender: str, event: str, number: int, address: str = "") -> str:
+    def record(self, sender: str, event: str, number: int, address: str = "", text: str = "") -> str:
         """Add an event to the report. Return the answer.
 
         That is "wait" if the sender is to keep its rank's end from the launcher. To a rank that is stopping, or misses
@@ -76,6 +78,8 @@ class Collector:
             report.stopped.add(sender)
             self._working.discard(sender)
             return "noted"
+        elif event == "failed":
+            self._add_failure(f"{f'rank {rank}' if rank else 'a rank'} on {sender.rpartition(':')[0]} {text}")
         elif event == "ended":
             return self._record_end(sender, number)
         return "ok"
@@ -101,6 +105,11 @@ class Collector:
     def _add_signal(self, number: int) -> None:
         if number and not (self._has_failed or self._has_exited_75):  # else it may be the launcher's, which aborts
             self.report.signals.add(number)
+
+    def _add_failure(self, failure: str) -> None:
+        if not self.report.failure:
+            self.report.failure = self._launchers_failure() or failure
+            self.report.failed_at = time.monotonic()
 
     def _record_end(self, sender: str, status: int) -> str:
         self.report.started.add(sender)
@@ -155,6 +164,6 @@ class Collector:
 
     def _answer(self, words: list[str], address: str) -> str:
         """Record a line. The answer follows that, so the report is whole when the ranks exit."""
-        sender, event, number = words
+        sender, event, number, *text = words
         with self._lock:
-            return "ok" if self._is_closed else self.record(sender, event, int(number), address)
+            return "ok" if self._is_closed else self.record(sender, event, int(number), address, " ".join(text))

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
+from hpcdl.jobs import job
 from hpcdl.jobs.reporter import has_signal
 from hpcdl.jobs.site import JobError
 
@@ -48,8 +49,8 @@ class Supervisor:
 
     def __init__(self) -> None:
         """Install handlers that queue signals for the launcher. Ignored signals stay ignored, except SIGUSR1."""
-        self.stop_requests: list[Callable[[], bool]] = []
-        """Polled while the launcher runs. Each time that one returns True, the ranks get SIGUSR1."""
+        self.stop_requests: dict[str, Callable[[], bool]] = {}
+        """By reason. They are polled while the launcher runs, and each time that one is true the ranks get SIGUSR1."""
         self.on_sigterm: Callable[[], None] = self.terminate
         """Is called when this process, or a launcher that blocks SIGTERM, has received that signal."""
         self.deliver: Callable[[int], bool] = lambda number: False
@@ -58,17 +59,23 @@ class Supervisor:
         """Is called regularly while the launcher runs."""
         self.is_backstop: Callable[[], bool] = lambda: False
         """Whether a SIGUSR1 that has just arrived is not to count as a request."""
-        self.is_asked = False
-        """Whether there has been a request to stop."""
+        self.reasons: set[str] = set()
+        """Those of the requests to stop so far."""
         self.is_cancelled = False
         """Whether the job is being ended for good, as SIGTERM, SIGINT or SIGHUP suggest."""
         self._pending: list[int] = []
         self._launcher: subprocess.Popen[bytes] | None = None
         self._blocks_sigterm = False
-        self._owes_request = False
+        self._owed_request = ""
+        """The reason for a request that the ranks are not yet ready for."""
         for number in SIGNALS:
             if signal.getsignal(number) != signal.SIG_IGN or number == signal.SIGUSR1:  # as under nohup
                 signal.signal(number, self._on_signal)
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether there has been a request to stop."""
+        return bool(self.reasons)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """Queue a signal for the launcher. Any but SIGUSR1 and SIGUSR2 also marks the job as cancelled."""
@@ -99,15 +106,16 @@ class Supervisor:
             raise JobError(f"{command[0]} cannot be started: {error.strerror}") from None
         self._blocks_sigterm = blocks_sigterm
         while not _has_ended(process, TICK_S):
-            requests = [is_requested() for is_requested in self.stop_requests]
-            if any(requests):
-                self.request_stop()
+            for reason, is_requested in self.stop_requests.items():
+                if is_requested():
+                    self.request_stop(reason)
             if blocks_sigterm and has_signal(process.pid, "ShdPnd", signal.SIGTERM):
                 blocks_sigterm = False  # it stays pending
                 self._pending.append(signal.SIGTERM)
             self._forward_signals(process)
-            if self._owes_request and is_ready():
-                self._owes_request = False
+            if self._owed_request and is_ready():
+                job.note(f"asking the ranks to save and stop, by SIGUSR1, since {self._owed_request}")
+                self._owed_request = ""
                 self._request(process, signal.SIGUSR1)
             self.on_tick()
             if is_hung():
@@ -118,9 +126,10 @@ class Supervisor:
         self._forward_signals(process)  # a late request still counts
         return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
-    def request_stop(self) -> None:
+    def request_stop(self, reason: str) -> None:
         """Send the ranks SIGUSR1, as soon as they are ready for it."""
-        self.is_asked = self._owes_request = True
+        self.reasons.add(reason)
+        self._owed_request = reason
 
     def terminate(self) -> None:
         """Tell the launcher to end the ranks."""
@@ -137,8 +146,9 @@ class Supervisor:
             number = self._pending.pop(0)
             if number == signal.SIGUSR1:
                 if not self.is_backstop():
-                    self.request_stop()
+                    self.request_stop("the job script has got that signal")
             elif number == signal.SIGUSR2:
+                job.note("passing SIGUSR2 on to the ranks")
                 self._request(process, number)
             elif number == signal.SIGTERM:
                 self.on_sigterm()

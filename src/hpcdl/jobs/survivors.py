@@ -65,7 +65,7 @@ def run_survivors(supervisor: Supervisor, command: list[str], variables: Mapping
         status = _run_once(supervisor, command, variables, status_file)
         if remove(connected_file) or status_file.exists() or status == USAGE_ERROR or supervisor.is_cancelled:
             break
-        job.report(f"the ranks have not begun, and mpiexec ended with status {status}: try {attempt} of {TRIES}")
+        job.note(f"the ranks have not begun, and mpiexec ended with status {status}: try {attempt} of {TRIES}")
     if not status_file.exists():
         raise JobError(f"no rank has come to the end; mpiexec ended with status {status}")
     text = status_file.read_text(errors="replace").strip()

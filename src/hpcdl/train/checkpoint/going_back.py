@@ -1,4 +1,7 @@
-"""A SLURM job that names a checkpoint goes back to it once. After a requeue it continues from its own newest."""
+"""After a requeue, a SLURM job continues from its own newest checkpoint.
+
+It does so without --resume too, and also if it names an earlier checkpoint, to which it goes back only once.
+"""
 
 from __future__ import annotations
 
@@ -18,21 +21,25 @@ if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
 
 KEY = "went_back"
-"""The key of the trainer's state that says which command of which job has gone back, and in which attempt."""
+"""The key of the trainer's state that says which command of which job has written it, and in which attempt."""
 
 
 def after_requeue(config: TrainConfig, comm: MPI.Intracomm) -> tuple[TrainConfig, dict[str, Any] | None]:
     """Return the configuration to run, and what its checkpoints record under KEY, if anything (a collective call)."""
-    if not config.resume or config.checkpoint is None:
+    if config.checkpoint is None:
         return config, None
     named = Path(config.checkpoint)
-    went_back = own_newest = None
+    attempt = own_newest = None
     with suppress(OSError):  # the resume says why the folder is unusable
-        if comm.rank == 0 and "SLURM_JOB_ID" in os.environ and names_checkpoint(named):
-            went_back = _this_attempt(config)
-            own_newest = _own_newest(folder_of(named), went_back)
-    went_back, own_newest = watched(comm).bcast((went_back, own_newest))
-    return replace(config, checkpoint=own_newest) if own_newest else config, went_back
+        is_jobs_first_rank = comm.rank == 0 and "SLURM_JOB_ID" in os.environ
+        if is_jobs_first_rank and config.resume and names_checkpoint(named):
+            attempt = _this_attempt(config)
+            own_newest = _own_newest(folder_of(named), attempt)
+        elif is_jobs_first_rank and not config.resume and not names_checkpoint(named):
+            attempt = _this_attempt(config)
+            own_newest = named if _is_own_folder(named, attempt) else None
+    attempt, own_newest = watched(comm).bcast((attempt, own_newest))
+    return replace(config, checkpoint=own_newest, resume=True) if own_newest else config, attempt
 
 
 def _this_attempt(config: TrainConfig) -> dict[str, Any]:
@@ -43,6 +50,14 @@ def _this_attempt(config: TrainConfig) -> dict[str, Any]:
         "command": [os.environ["SLURM_JOB_ID"], *map(str, settings)],
         "restarts": int(os.environ.get("SLURM_RESTART_COUNT") or 0),
     }
+
+
+def _is_own_folder(folder: Path, this: dict[str, Any]) -> bool:
+    """Return whether the job is requeued, and no other run has written the folder's newest checkpoint."""
+    if not this["restarts"]:
+        return False
+    # A lost node may have cut off the first save.
+    return not candidates(folder) or _own_newest(folder, this) == folder
 
 
 def _own_newest(folder: Path, this: dict[str, Any]) -> Path | None:
