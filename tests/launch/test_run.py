@@ -15,6 +15,7 @@ from limits import HANG_S
 
 from hpcdl.jobs.reporter import has_signal
 from hpcdl.testing import Job, run_ranks
+from hpcdl.testing.launch import environment
 
 pytest.importorskip("torch", reason="torch is not installed")
 
@@ -235,3 +236,15 @@ def test_a_jobs_warning_that_comes_while_the_program_starts_is_not_lost(tmp_path
     script = write(tmp_path, early + "with hpcdl.preemption() as stop:\n    sys.exit(75 * stop())\n")
     run = run_ranks(2, *RUN, script, env={"HPCDL_REPORT": f"{tmp_path}/"}, timeout_s=HANG_S)
     assert run.returncode == 0 and (tmp_path / "stopped").exists(), run.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.real_start
+def test_pytest_does_not_warn_that_hpcdl_is_imported_already(tmp_path):
+    """pytest asks that of each package with a plugin, unless it is an editable install."""
+    (tmp_path / "conftest.py").write_text("import pytest\npytest.register_assert_rewrite('hpcdl')\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
+    (tmp_path / "test_it.py").write_text("def test_it(): pass\n")
+    command = [sys.executable, "-m", "hpcdl.run", "-m", "pytest"]
+    run = subprocess.run(command, cwd=tmp_path, env=environment({}), capture_output=True, text=True, timeout=HANG_S)
+    assert run.returncode == 0 and "1 passed" in run.stdout, run.stdout + run.stderr

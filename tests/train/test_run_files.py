@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl.torch.checkpoint import CheckpointError
+from hpcdl.torch.checkpoint import CheckpointError  # noqa: E402
 from hpcdl.train import Callback, Run, Task, fit  # noqa: E402
 from hpcdl.train.callbacks import KeepBest  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402

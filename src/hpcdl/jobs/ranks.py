@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 
 from hpcdl.jobs import job
 from hpcdl.jobs.choice import OPEN_MPI, is_srun
@@ -72,10 +72,11 @@ def run_ranks(
         return (requeues_at_limit or supervisor.is_asked) and job.has_timed_out()
 
     partial_stop = PartialStop(collector, closer, may_requeue_at_limit)
+    note_once = cache(job.note)  # SLURM sends one signal to the steps and to the script
 
     def pass_on(number: int) -> None:
         """Bring a signal that SLURM has sent to the job to the ranks of mpiexec. Those of srun have had it."""
-        job.note(f"the job has got {signal.Signals(number).name}, which asks the ranks to stop")
+        note_once(f"the job has got {signal.Signals(number).name}, which asks the ranks to stop")
         is_preemption = number == signal.SIGTERM and not supervisor.is_cancelled
         report.is_preempted |= is_preemption
         if number == signal.SIGTERM:
@@ -142,8 +143,11 @@ def run_ranks(
     outcome = judge(is_cancelled=supervisor.is_cancelled or (is_only_warned and not report.has_timed_out))
     if outcome.warning and can_report and (is_mpiexec or outcome.status == STOPPED):
         job.warn(outcome.warning)
-    outcome = outcome._replace(seems_preempted=report.is_preempted, failure=report.failure or launchers_failure())
-    outcome = outcome._replace(has_stopped_for_limit=report.has_timed_out)
+    outcome = outcome._replace(
+        seems_preempted=report.is_preempted and not report.is_preemption_denied,
+        failure=report.failure or launchers_failure(),
+        has_stopped_for_limit=report.has_timed_out,
+    )
     has_saved_in_time = outcome.requeue and outcome.is_confirmed
     terminated_at = min(partial_stop.terminated_at, time.monotonic())
     if is_ending and not has_saved_in_time and is_cut_off(report, outcome.status, terminated_at):

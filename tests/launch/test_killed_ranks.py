@@ -1,0 +1,41 @@
+"""hpcdl run names a rank that a signal has killed, as torchrun does."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+from limits import HANG_S
+
+from hpcdl.testing import run_ranks
+from hpcdl.testing.launch import environment
+
+pytestmark = pytest.mark.real_start
+
+PROGRAM = """
+import ctypes, os, resource, signal, time
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+def die():
+    {}
+if os.environ["RANK"] == "1":
+    die()
+time.sleep(9999)
+"""
+DEATHS = {"SIGKILL": "signal.raise_signal(9)", "SIGSEGV": "ctypes.string_at(0)", "SIGABRT": "os.abort()"}
+
+
+@pytest.mark.thorough(but="SIGKILL-hpcdl")
+@pytest.mark.parametrize("launcher", ["hpcdl", "mpiexec"])
+@pytest.mark.parametrize("name", DEATHS)
+def test_only_the_killed_rank_is_named_with_its_signal(name, launcher):
+    words = "-c", PROGRAM.format(DEATHS[name])
+    if launcher == "mpiexec":
+        run = run_ranks(2, "-m", "hpcdl", "run", *words, timeout_s=HANG_S)
+    else:
+        command = [sys.executable, "-m", "hpcdl.run", "--nproc-per-node", "2", *words]
+        run = subprocess.run(command, env=environment({}), input="", capture_output=True, text=True, timeout=HANG_S)
+    assert run.returncode and re.findall(r"hpcdl: rank (\d) on \S+ was killed by (\w+)", run.stderr) == [("1", name)]
+    assert ("out-of-memory killer" in run.stderr, "line 5 in die" in run.stderr) == (
+        name == "SIGKILL",
+        name != "SIGKILL",
+    )
