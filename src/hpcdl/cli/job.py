@@ -101,7 +101,7 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
     cores, has_threads = usable_cores(partition) if gpu or match else (0, False)
     # The ranks divide a node's cores. In a GPU job each gets one GPU's share, which leaves the others' to other jobs.
     cpus = arguments.cpus_per_task or max(1, cores // max(partition.gpus * gpu, sizes[0]))
-    fits_cores = sizes[0] * cpus <= cores
+    counts_cores = has_threads and sizes[0] * cpus <= cores
     needs_no_name = site_picks_partition or partition.is_default
     # None and False keep the template's line as it is.
     options: dict[str, object] = {
@@ -112,7 +112,7 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
         "nodes": len(sizes),
         "ntasks-per-node": sizes[0],
         "cpus-per-task": cpus,
-        "threads-per-core": has_threads and fits_cores and 1,  # else --cpus-per-task counts hardware threads
+        "threads-per-core": counts_cores and 1,  # else --cpus-per-task counts hardware threads
         "mem": arguments.mem,
         "gpus-per-node": gpu and sizes[0],
         "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",

@@ -134,8 +134,9 @@ def run_ranks(
     report.is_preempted &= not is_only_warned
     judge = partial(decide, report, status, is_asked=supervisor.is_asked)
     may_requeue = judge(is_cancelled=False).requeue or report.is_stopping()
-    # SLURM signals the ranks before this process, so it is asked, unless the program has simply finished.
-    is_ending = supervisor.is_cancelled or (bool(may_requeue or status or report.signals) and job.is_ending())
+    has_simply_finished = not (may_requeue or status or report.signals)
+    # SLURM signals the ranks before this process, so it is asked.
+    is_ending = supervisor.is_cancelled or (not has_simply_finished and job.is_ending())
     if may_requeue and is_ending:
         report.is_preempted = False
         report.has_timed_out = may_requeue_at_limit()
