@@ -87,7 +87,7 @@ def run_ranks(
         if supervisor.is_cancelled and not (is_ready() and job.is_ending()):
             supervisor.terminate()
         elif is_mpiexec:
-            supervisor.request_stop("mpiexec cannot pass that signal on")
+            supervisor.request_stop("SLURM's signal cannot be passed on to every rank")
 
     def on_step_signal(number: int) -> None:
         if not supervisor.is_cancelled:  # else this process has had SLURM's SIGTERM too
