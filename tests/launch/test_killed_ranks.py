@@ -1,6 +1,7 @@
 """hpcdl run names a rank that a signal has killed, as torchrun does."""
 
 import re
+import shutil
 import subprocess
 import sys
 
@@ -39,3 +40,13 @@ def test_only_the_killed_rank_is_named_with_its_signal(name, launcher):
         name == "SIGKILL",
         name != "SIGKILL",
     )
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(not shutil.which("gdb"), reason="there is no gdb")
+def test_a_debugger_under_mpiexec_stops_in_the_rank():
+    become = "import os, sys; os.execvp('gdb', sys.argv[1:])"
+    gdb = "gdb", "-nx", "-batch", "-readnever", "-ex", "run", "-ex", "backtrace", "--args", sys.executable
+    words = "-m", "hpcdl.run", "-c", "import ctypes; ctypes.string_at(0)"
+    run = run_ranks(1, "-c", become, *gdb, *words, timeout_s=HANG_S)
+    assert re.search(r"(?m)^#\d.* ffi_call", run.stdout), run.stdout + run.stderr
