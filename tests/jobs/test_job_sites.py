@@ -120,6 +120,12 @@ def test_ranks_on_cpus_divide_whole_cores_unless_they_need_the_threads(
     assert f"cpus-per-task={cpus}" in options and ("threads-per-core=1" in options) == counts_cores
 
 
+def test_where_a_job_may_not_have_half_a_node_its_ranks_get_one_core(tmp_path, monkeypatch, capsys):
+    site = SITES["JUWELS"]._replace(policy="[[ $* = *--cpus-per-task=[1-4]\\ * ]] || " + REFUSE % "QOSMaxCpuPerJobLimit")
+    _, options, said = written(site, "", tmp_path, monkeypatch, capsys, device=())
+    assert "cpus-per-task=1" in options and "warning" not in said
+
+
 def test_cores_that_the_user_has_named_are_not_reduced(tmp_path, monkeypatch, capsys):
     _, options, said = written(SITES["Frontier"], "--cpus-per-task 8", tmp_path, monkeypatch, capsys)
     assert "cpus-per-task=8" in options and "fewer --cpus-per-task" in said

@@ -134,7 +134,9 @@ def accepted(options: dict[str, object], partition: str, *, may_have_fewer_cores
     assert isinstance(cores, int)
     reason = None
     # Some sites reserve cores without reporting it: Frontier keeps one in eight for the system.
-    shares = (8, 7, 4) if may_have_fewer_cores else (8,)
+    shares = [8, 7, 4] if may_have_fewer_cores else [8]
+    if may_have_fewer_cores and not options["gpus-per-node"]:
+        shares.append(0)  # one core, for a partition or QOS that allows only small jobs
     for name in dict.fromkeys((options["partition"], partition)):
         for core_count in dict.fromkeys(max(1, cores * eighths // 8) for eighths in shares):
             tried = options | {"partition": name, "cpus-per-task": core_count}
