@@ -129,7 +129,7 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
     has_begun = report.started or report.is_listening
     if failures or lost or (report.is_certain and not has_begun):
         finished = sum(status == 0 for status in report.ends.values())
-        warning = f"the launcher's status is 0, but only {finished} of the ranks have finished, so the job fails"
+        warning = f"the launcher's status is 0, but only {finished} of the ranks have finished"
         return Outcome(failures[0] if failures else 1, warning=warning)
     if not report.ends or len(report.ends) < report.size:
         silent = f"{report.size - len(report.ends)} of {report.size} ranks have" if report.ends else "the ranks have"
