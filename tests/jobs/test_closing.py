@@ -7,6 +7,7 @@ import pytest
 from job_scripts import NOTE, finished, template
 
 from hpcdl.cli.main import main
+from hpcdl.jobs import job_report
 from hpcdl.jobs.failure import failure_in
 from hpcdl.jobs.outcome import Report, is_cut_off
 from hpcdl.jobs.report import Collector
@@ -36,6 +37,17 @@ def test_only_the_first_failure_counts(earlier):
     collector.record("h2:41/1", "failed", 1, text="raised ValueError")
     collector.record("h1:40/0", "failed", 139, text="was killed by SIGSEGV")
     assert report.failure == (earlier or "rank 1 on h2 raised ValueError")
+
+
+def test_a_rank_reports_its_exceptions_type_and_not_its_text_which_may_quote_an_argument(monkeypatch):
+    with Collector(report := Report()).serving(is_one_node=True) as destination:
+        monkeypatch.setenv(job_report.RANK_VARIABLE, destination)
+        monkeypatch.setattr(job_report, "local_addresses", {})
+        try:
+            int("hunter2")
+        except ValueError:
+            job_report.report_failure(1)
+    assert report.failure.endswith(" raised ValueError")
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,12 @@ def test_the_memory_is_asked_for_in_sbatchs_units(tmp_path, monkeypatch, capsys)
 
 @pytest.mark.parametrize(
     ("words", "cpus", "counts_cores"),
-    [("--nodes 2x4", 12, True), ("--nodes 1x96", 1, False), ("--cpus-per-task 48", 48, False)],
+    [
+        ("--nodes 2x1", 48, True),
+        ("--nodes 2x4", 12, True),
+        ("--nodes 1x96", 1, False),
+        ("--cpus-per-task 48", 48, False),
+    ],
 )
 def test_ranks_on_cpus_divide_whole_cores_unless_they_need_the_threads(
     words, cpus, counts_cores, tmp_path, monkeypatch, capsys
@@ -121,7 +126,9 @@ def test_ranks_on_cpus_divide_whole_cores_unless_they_need_the_threads(
 
 
 def test_where_a_job_may_not_have_half_a_node_its_ranks_get_one_core(tmp_path, monkeypatch, capsys):
-    site = SITES["JUWELS"]._replace(policy="[[ $* = *--cpus-per-task=[1-4]\\ * ]] || " + REFUSE % "QOSMaxCpuPerJobLimit")
+    site = SITES["JUWELS"]._replace(
+        policy="[[ $* = *--cpus-per-task=[1-4]\\ * ]] || " + REFUSE % "QOSMaxCpuPerJobLimit"
+    )
     _, options, said = written(site, "", tmp_path, monkeypatch, capsys, device=())
     assert "cpus-per-task=1" in options and "warning" not in said
 

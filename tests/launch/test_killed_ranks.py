@@ -43,6 +43,13 @@ def test_only_the_killed_rank_is_named_with_its_signal(name, launcher):
 
 
 @pytest.mark.thorough
+def test_a_rank_is_not_named_for_a_signal_to_its_whole_group_as_a_launcher_sends_it():
+    program = "import os; assert os.getpgrp() == os.getppid(); print('ending', flush=True); os.killpg(0, 15)"
+    run = run_ranks(1, "-m", "hpcdl.run", "-c", program, timeout_s=HANG_S)
+    assert run.returncode and "ending" in run.stdout and "was killed by" not in run.stderr, run.stderr
+
+
+@pytest.mark.thorough
 @pytest.mark.skipif(not shutil.which("gdb"), reason="there is no gdb")
 def test_a_debugger_under_mpiexec_stops_in_the_rank():
     become = "import os, sys; os.execvp('gdb', sys.argv[1:])"
