@@ -374,6 +374,10 @@ def test_programs_go_by_what_tune_has_measured(comm, cupy, tuned, monkeypatch, i
     program.Free()
 
 
+def test_ipc_is_not_judged_if_the_time_is_up_before_a_long_array(cupy_library, tuned):
+    assert not tuned("--buffers", "cupy", "--min", "64", ipc_s=0.1)[0].ipc
+
+
 def test_ipc_that_is_fast_and_wrong_stays_off(comm, cupy_library, tuned, monkeypatch):
     monkeypatch.setattr(IpcTransport, "run", lambda *_: ())
     table, _ = tuned("--buffers", "cupy", ipc_s=0.1, status=1)

@@ -23,7 +23,7 @@ from hpcdl.compress import make  # noqa: E402
 from hpcdl.runtime.gpu.nccl import library as nccl  # noqa: E402
 from hpcdl.torch.learner import Learner  # noqa: E402
 from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
-from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
+from hpcdl.train.config import LocalConfig, SameResultConfig, SyncConfig  # noqa: E402
 from hpcdl.train.ranks.placement import moved  # noqa: E402
 from hpcdl.train.task.definition import Samples  # noqa: E402
 
@@ -188,6 +188,40 @@ def test_a_step_makes_the_host_wait_once(comm, gpu, torchdevice, take_route, nor
         sums = next(steps).sums
     assert torchdevice.counts(before)["waits"] <= 1
     assert sums["sum of seven"] == 7 * sums["weight of seven"] > 0
+
+
+@pytest.mark.parametrize(("device", "seconds"), [("cpu", 0), ("cuda", 8)])
+def test_a_steps_time_includes_the_wait_for_its_batch_during_which_a_gpu_works(comm, gpu, monkeypatch, device, seconds):
+    strategy = make_run(task(), comm, batch_size=8, device=device).strategy
+    clock, batches = SimpleNamespace(now=0.0), type(strategy.batches).__iter__
+
+    def slow(self):
+        for batch in batches(self):
+            clock.now += 8
+            yield batch
+
+    monkeypatch.setattr(type(strategy.batches), "__iter__", slow)
+    for module in "step", "strategies.base":
+        monkeypatch.setattr(f"hpcdl.train.{module}.perf_counter", lambda: clock.now)
+    steps = strategy.steps()
+    next(steps)
+    clock.now += 100  # an evaluation, say
+    assert next(steps).sums["seconds"] == seconds
+
+
+@pytest.mark.parametrize("mode", [LocalConfig(every=1), SyncConfig(shard="optimizer")], ids=["local", "sharded"])
+def test_the_backward_pass_does_not_count_as_communication(comm, gpu, torchdevice, monkeypatch, mode):
+    strategy = make_run(task(), comm, batch_size=8, device="cuda", mode=mode).strategy
+    owner, name = (strategy.averaging, "step") if mode.name == "local" else (strategy.learner, "update")
+    exchange, pending = getattr(owner, name), []
+
+    def noted(*arguments):
+        pending.append(torchdevice.pending(torch.cuda.current_stream()))
+        return exchange(*arguments)
+
+    monkeypatch.setattr(owner, name, noted)
+    next(strategy.steps())
+    assert pending == [0]
 
 
 def test_a_loss_is_read_while_the_kernels_after_it_are_pending(gpu):

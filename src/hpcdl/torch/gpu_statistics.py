@@ -57,7 +57,7 @@ class GpuStatistics:
         # The kernel counts in the type of the running statistics, and in 32 bits unless its first argument is longer.
         wide = [each.to(dtype) for each in running]
         running_mean, running_var = wide or (None, None)
-        as_long_as_all = row[:1].expand(self.count)
+        as_long_as_all = row[:channels].expand(self.count, channels)
         self.mean, self._inverse_deviation = torch.batch_norm_gather_stats_with_counts(
             as_long_as_all, means, inverse_deviations, running_mean, running_var, momentum, eps, self._counts
         )

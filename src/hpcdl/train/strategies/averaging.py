@@ -104,6 +104,7 @@ class AveragingStrategy(Strategy):
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                 learner.advance()  # all ranks keep one schedule
+        self.run.device.synchronize()  # or the wait for the step's own kernels would count as communication
         self._pace.wait(self.comm.rank, step_number, start_time)
         computed_time = perf_counter()
         self.averaging.step()

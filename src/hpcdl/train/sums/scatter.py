@@ -69,7 +69,8 @@ class ScatterSums(Sums[GlobalBatch]):
         with self.waiting():
             targets = self._count_targets_and_share_buffers(counted, seen)
         correction = strategy.loss.correction(batch.samples, targets)
-        loss = sum_losses(strategy.learner.on_host([value for value, _ in results])) * correction / factor
+        # This waits for the backward pass. The optimiser's collectives would too, but that counts as communication.
+        loss = sum_losses([value for value, _ in results]) * correction / factor
         return Totals(correction * (size // factor), loss, loss * targets, counted, seen)
 
     def _count_targets_and_share_buffers(self, local_targets: float, local_samples: int) -> float:
