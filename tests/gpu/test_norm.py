@@ -1,5 +1,7 @@
 """SyncBatchNorm on a GPU: the result of one batch norm over all inputs, and few host waits."""
 
+from contextlib import nullcontext
+
 import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -9,6 +11,7 @@ from torch import nn  # noqa: E402
 from hpcdl import MismatchError  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, SyncBatchNorm, convert_sync_batchnorm  # noqa: E402
 from hpcdl.torch.gpu_statistics import GpuStatistics  # noqa: E402
+from hpcdl.torch.norm import without_own_samples  # noqa: E402
 
 pytestmark = pytest.mark.thorough
 
@@ -90,6 +93,18 @@ def test_second_derivatives_and_those_of_the_parameters_alone_are_those_on_the_h
             loss = torch.autograd.grad(loss, x, create_graph=True)[0].square().sum()
         found.append(torch.autograd.grad(loss, [*layer.parameters(), *[x] * of_input]))
     torch.testing.assert_close(*found, check_device=False)
+
+
+def test_an_idle_ranks_placeholder_affects_no_other_rank(comm, gpu):
+    torch.manual_seed(comm.rank)
+    ours, theirs = SyncBatchNorm(3, comm=comm, device=gpu), nn.BatchNorm1d(3)
+    alone = torch.randn(4, 3, requires_grad=True)
+    x = alone.detach().to(gpu).requires_grad_()
+    with nullcontext() if comm.rank == 1 else without_own_samples(ours):
+        ours(x).pow(3).sum().backward()
+    theirs(alone).pow(3).sum().backward()
+    expected = [each.grad * (comm.rank == 1) for each in (alone, theirs.weight)]
+    torch.testing.assert_close([x.grad, ours.weight.grad], expected, atol=1e-4, rtol=1e-4, check_device=False)
 
 
 def test_without_any_value_the_running_statistics_stay(comm, gpu):

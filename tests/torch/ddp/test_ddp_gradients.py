@@ -24,7 +24,7 @@ from training import SGD, SMALL, WIDTH, Branches, assert_follows, data, everythi
 
 from hpcdl.collectives.algorithms.ring import ring  # noqa: E402
 from hpcdl.comm.channel import channel  # noqa: E402
-from hpcdl.torch import DistributedDataParallel, SyncBatchNorm  # noqa: E402
+from hpcdl.torch import DistributedDataParallel, GradScaler, SyncBatchNorm  # noqa: E402
 from hpcdl.torch.ddp import parallel  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -538,3 +538,24 @@ def test_a_gradient_that_a_later_hook_replaces_is_reduced(comm, overlap):
     for each in model, alone:
         each[4].bias.register_post_accumulate_grad_hook(lambda bias: setattr(bias, "grad", bias.grad * 2))
     follow(comm, ddp, alone)
+
+
+# ---- a single rank, whose gradients pass through the buckets only if something reads them there
+
+
+@pytest.mark.ranks(1)
+def test_a_single_ranks_hook_gets_the_gradients_and_sets_them(comm: MPI.Intracomm) -> None:
+    ddp = DistributedDataParallel(nn.Linear(2, 1), comm)
+    ddp.register_comm_hook(None, lambda _, bucket: bucket.buffer() * 2)
+    ddp(torch.tensor([3.0, 4.0])).sum().backward()
+    assert ddp.module.weight.grad.tolist() == [[6, 8]]
+
+
+@pytest.mark.ranks(1)
+def test_a_single_ranks_scaler_sees_the_gradients_before_their_reduction(comm: MPI.Intracomm) -> None:
+    scaler = GradScaler(comm)
+    ddp = DistributedDataParallel(nn.Linear(2, 1), comm, scaler=scaler)
+    scaler.scale(ddp(torch.tensor([3.0, torch.inf])).sum()).backward()
+    scaler.step(SGD(ddp.parameters()))
+    scaler.update()
+    assert scaler.culprit == (0, 0, "weight")
