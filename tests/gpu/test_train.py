@@ -193,14 +193,13 @@ def test_a_step_makes_the_host_wait_once(comm, gpu, torchdevice, take_route, nor
 @pytest.mark.parametrize(("device", "seconds"), [("cpu", 0), ("cuda", 8)])
 def test_a_steps_time_includes_the_wait_for_its_batch_during_which_a_gpu_works(comm, gpu, monkeypatch, device, seconds):
     strategy = make_run(task(), comm, batch_size=8, device=device).strategy
-    clock, batches = SimpleNamespace(now=0.0), type(strategy.batches).__iter__
+    clock, next_batch = SimpleNamespace(now=0.0), type(strategy.batches).__next__
 
     def slow(self):
-        for batch in batches(self):
-            clock.now += 8
-            yield batch
+        clock.now += 8
+        return next_batch(self)
 
-    monkeypatch.setattr(type(strategy.batches), "__iter__", slow)
+    monkeypatch.setattr(type(strategy.batches), "__next__", slow)
     for module in "step", "strategies.base":
         monkeypatch.setattr(f"hpcdl.train.{module}.perf_counter", lambda: clock.now)
     steps = strategy.steps()
