@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
 
@@ -82,7 +82,7 @@ class Learner:
         self.steps = 0
         self.not_finite: tuple[int, str | None] | None = None
         """The first step with a non-finite loss, and the first parameter with a non-finite gradient in that step."""
-        self._downloads = WeakTensorKeyDictionary()
+        self._downloads: MutableMapping[Tensor, Download] = WeakTensorKeyDictionary()
 
     @property
     def lr(self) -> float:
