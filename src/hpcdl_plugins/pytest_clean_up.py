@@ -1,135 +1,57 @@
-"""Keep the project's clean-up, at the end of a listing job, from removing files that are older than the job.
+"""End a listing job without the project's clean-up, which would take from the ordinary tests what they still need.
 
-The starter has run the same set-up, and its tests are yet to come. It removes those files at its own end.
+The starter has run the same set-up, and runs the clean-up at its own end.
 """
 
 from __future__ import annotations
 
-import ctypes
+import atexit
 import os
-import struct
+import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Generator
 from contextlib import suppress
-from functools import update_wrapper
-from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 
-LISTS = "lists"
-"""The file that marks the folder of a listing job. It is written just before the job starts."""
-AT_FDCWD, AT_SYMLINK_NOFOLLOW, STATX_BTIME = -100, 0x100, 0x800
-STATX = struct.Struct("I76xqI164x")
-"""Linux's `struct statx`: the mask of its valid fields, and the seconds and nanoseconds of the birth time."""
-LIBC = ctypes.CDLL(None)
+NO_CLEAN_UP = "hpcdl-no-clean-up"
+"""The file that marks the folder of such a job, and the name of the plugin."""
 
 
-class RemovalGuard:
-    """A plugin that wraps the functions of `os` by which `shutil` and `pathlib` remove files too."""
+class EarlyExit:
+    """A plugin that exits before the first hook or exit handler of the clean-up."""
 
-    def __init__(self, start_ns: int) -> None:
-        self.start_ns = start_ns
-        self.older: set[Path] = set()
-        """What a rank has found older than the job when it was about to change, replace or remove it."""
-        self.passed_over: set[Path] = set()
-        self.is_active = False
-        sys.addaudithook(self._note_change)
-        for name in ("remove", "unlink", "rmdir"):
-            _wrap(name, self._remove)
-        _wrap("mkdir", self._make_folder)
+    def __init__(self, config: pytest.Config) -> None:
+        self.temporary_paths: list[str] = []
+        """What `tempfile` has made in this process. No other process knows these names, and could remove them."""
+        sys.addaudithook(self._note_temporary_path)
+        # For a conftest.py that fails to load. The last handler is the first to run.
+        config.add_cleanup(lambda: atexit.register(self.exit, pytest.ExitCode.USAGE_ERROR))
 
-    def activate(self) -> None:
-        """Begin to pass over removals. Until then they belong to a set-up, which creates the files anew."""
-        self.is_active = True
+    def _note_temporary_path(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event in ("tempfile.mkdtemp", "tempfile.mkstemp"):
+            self.temporary_paths.append(os.path.abspath(arguments[0]))
 
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_runtestloop(self) -> None:
-        """The job runs no test, so only the clean-up is left. The project's hooks for it may come before ours."""
-        self.activate()
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_sessionfinish(self, exitstatus: int) -> Generator[None]:
+        """The clean-up would begin here."""
+        yield self.exit(exitstatus)
 
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_sessionfinish(self) -> None:
-        """The clean-up begins here if the collection has failed."""
-        self.activate()
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_unconfigure(self) -> Generator[None]:
+        """It would begin here if the session has failed to start."""
+        yield self.exit(pytest.ExitCode.INTERNAL_ERROR)
 
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_unconfigure(self) -> None:
-        """The clean-up begins here if the session has failed to start."""
-        self.activate()
-
-    def _note_change(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event in ("os.chmod", "os.link", "os.utime") or (event == "open" and arguments[2] & os.O_CREAT):
-            self._note(arguments[0])
-        elif event == "os.rename":
-            self._note(arguments[1])
-
-    def _note(self, name: Any, dir_fd: int | None = None) -> Path | None:
-        """Note whether a path and its folder are older than the job. Return the real path, unless it is no name."""
-        with suppress(OSError, TypeError, ValueError):
-            path = Path("" if dir_fd is None else f"/proc/self/fd/{dir_fd}", os.fsdecode(name))
-            path = path.parent.resolve() / path.name
-            for each in {path, path.parent} - self.older:
-                if os.path.lexists(each) and self._is_older(each):
-                    self.older.add(each)
-            return path
-        return None
-
-    def _is_older(self, path: Path) -> bool:
-        """A hard link has the birth time of its file, so it is only as old as its folder."""
-        is_hard_link = path.is_file(follow_symlinks=False) and path.lstat().st_nlink > 1
-        return birth_ns(path) <= self.start_ns and (not is_hard_link or self._is_older(path.parent))
-
-    def _remove(self, remove: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
-        real_path = self._note(path, dir_fd)
-        if self.is_active and real_path and real_path in self.older:
-            self.passed_over.add(real_path)
-        else:
-            remove(path, dir_fd=dir_fd)
-
-    def _make_folder(self, mkdir: Callable[..., None], path: Any, *arguments: Any, **keywords: Any) -> None:
-        """A clean-up may remove a folder and make it again, to empty it."""
-        if self._note(path) not in self.passed_over:
-            mkdir(path, *arguments, **keywords)
-
-
-GUARD = pytest.StashKey[RemovalGuard]()
-
-
-def guard_listing_job(config: pytest.Config, folder: Path) -> None:
-    """Install the guard if this is the folder of a listing job."""
-    if (folder / LISTS).exists():
-        guard = config.stash[GUARD] = RemovalGuard(birth_ns(folder / LISTS))
-        config.pluginmanager.register(guard, "hpcdl-clean-up")
-        config.add_cleanup(guard.activate)  # for exit handlers, if a conftest.py fails to load
-
-
-def birth_ns(path: Path) -> int:
-    """Return when a file was created, or last changed if its file system keeps no birth time, as NFS often does not."""
-    status = ctypes.create_string_buffer(STATX.size)
-    if hasattr(LIBC, "statx"):
-        LIBC.statx(AT_FDCWD, bytes(path), AT_SYMLINK_NOFOLLOW, STATX_BTIME, status)
-    mask, seconds, nanoseconds = STATX.unpack(status)
-    return int(seconds * 10**9 + nanoseconds) if mask & STATX_BTIME else path.lstat().st_ctime_ns
-
-
-class _Replacement:
-    """Has the name and the text of a built-in function, and likewise does not become a method in a class."""
-
-    def __init__(self, original: Callable[..., None], wrapper: Callable[..., None]) -> None:
-        self._original = original
-        self._wrapper = wrapper
-        update_wrapper(self, original)
-
-    def __call__(self, *arguments: Any, **keywords: Any) -> None:
-        self._wrapper(self._original, *arguments, **keywords)
-
-    def __repr__(self) -> str:
-        return repr(self._original)
-
-
-def _wrap(name: str, wrapper: Callable[..., None]) -> None:
-    """Replace a function of `os`."""
-    function = _Replacement(getattr(os, name), wrapper)
-    os.supports_dir_fd.add(function)
-    setattr(os, name, function)
+    def exit(self, status: int) -> NoReturn:
+        """Remove this process's temporary files, and exit."""
+        if isinstance(error := sys.exception(), pytest.UsageError):  # pytest prints it only after the clean-up
+            print(f"ERROR: {error}", file=sys.stderr)
+        for path in self.temporary_paths:
+            shutil.rmtree(path, ignore_errors=True)
+            with suppress(OSError):
+                os.remove(path)
+        for stream in sys.stdout, sys.stderr:
+            with suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(status)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,10 +24,6 @@ IMPORT_PATH = [*sys.path]
 _new_key: Any = getattr(pytest, "StashKey", object)  # this file must import under any pytest
 INITIAL_PATH: pytest.StashKey[list[str]] = _new_key()
 """`sys.path` as it was before pytest added the folders of the tests."""
-CONFTEST_TEXTS: pytest.StashKey[dict[Path, bytes]] = _new_key()
-"""By folder, the text of the conftest files in and above it."""
-HIDDEN: pytest.StashKey[set[Path]] = _new_key()
-"""The files and folders that a conftest.py has ignored in this process, and the files in which it has found nothing."""
 ROLE: pytest.StashKey[Any] = _new_key()
 UNCOLLECTED: pytest.StashKey[dict[str, pytest.CollectReport]] = _new_key()
 """In a rank, by path, the reports of the files and folders that have failed or skipped."""

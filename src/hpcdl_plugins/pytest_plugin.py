@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import ast
 import faulthandler
 import inspect
 import os
 import re
 import sys
-from collections.abc import Generator, Iterable
+from collections.abc import Generator
 from contextlib import nullcontext
 from importlib.util import find_spec
 from io import StringIO
@@ -22,7 +21,6 @@ from hpcdl_plugins import pytest_signs as signs
 from hpcdl_plugins.pytest_marks import (
     FOLDER,
     HAS_RANKS,
-    HIDDEN,
     INITIAL_PATH,
     MARK,
     RANKS_PARAMETER,
@@ -30,6 +28,7 @@ from hpcdl_plugins.pytest_marks import (
     SIZE_IN_ID,
     START_LIMIT_S,
     UNCOLLECTED,
+    has_other_ranks_mark,
     ranks_mark,
     ranks_of,
 )
@@ -67,14 +66,15 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Note the import path for the ranks, before pytest adds the folders of conftest files and tests.
 
-    In a listing job, begin to note which files the project changes.
+    A listing job may have to leave the project's clean-up to the starter.
     """
     if IS_SUPPORTED:
         early_config.stash[INITIAL_PATH] = [*sys.path]
     if FOLDER in os.environ:
-        from hpcdl_plugins.pytest_clean_up import guard_listing_job
+        from hpcdl_plugins.pytest_clean_up import NO_CLEAN_UP, EarlyExit
 
-        guard_listing_job(early_config, Path(os.environ[FOLDER]))
+        if Path(os.environ[FOLDER], NO_CLEAN_UP).exists():
+            early_config.pluginmanager.register(EarlyExit(early_config), NO_CLEAN_UP)
 
 
 @pytest.hookimpl(tryfirst=True)  # other plugins and conftest files read the options when they are configured
@@ -125,11 +125,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> Gener
     """Note what a conftest.py ignores here. It may decide that by the number of ranks."""
     is_ignored = yield
     if is_ignored and not is_rank() and not signs.is_excluded_by_options(collection_path, config):
-        config.stash.setdefault(HIDDEN, set()).add(collection_path)
-        if signs.has_loaded_mpi():
-            paths = [collection_path] if collection_path.suffix == ".py" else collection_path.rglob("*.py")
-            for file in with_signs(config.pluginmanager.getplugin("session"), paths):
-                role(config).discovery.note_ignored(file)
+        for path in [collection_path] if collection_path.suffix == ".py" else collection_path.rglob("*.py"):
+            if signs.names_mark(path, config):
+                role(config).discovery.note_ignored(path, collection_path.parent)
     return is_ignored
 
 
@@ -258,26 +256,16 @@ class OutputBuffer:
 
 
 def note_file(file: pytest.Module, report: pytest.CollectReport) -> pytest.CollectReport:
-    """Tell the starter of a file that mentions tests on ranks, or may import some. Return the report to use."""
-    sources = [file] if signs.mentions_ranks(file) else []
-    if signs.has_loaded_mpi():
-        sources += with_signs(file.session, signs.imported_tests(file))
-    if sources:
-        report = role(file.config).discovery.note_file(file, report, sources)
-    elif report.passed and not report.result and may_hide_tests(file):
-        file.config.stash.setdefault(HIDDEN, set()).add(file.path)
+    """Tell the starter of a file that names the mark. Return the report to use."""
+    marks = [] if has_other_ranks_mark(file.config) else signs.module_marks(file, report)
+    if signs.names_mark(file.path, file.config) or (marks and find_spec("mpi4py")):
+        report = role(file.config).discovery.note_file(file, report, marks)
+    elif file.config.getini("ranks_collect") and signs.hides_tests_of_comm(file):
+        from hpcdl.testing.events import warn
+
+        remedy = "add pytestmark = pytest.mark.ranks(n)"
+        warn(f"{file.nodeid} defines no test with comm in one process: if ranks are to look, {remedy}", str(file.path))
     return report
-
-
-def may_hide_tests(file: pytest.Module) -> bool:
-    """Return whether a file without tests has any code, which could define some on other ranks."""
-    return private.is_imported(file) and bool(ast.parse(file.path.read_bytes()).body)
-
-
-def with_signs(session: Any, paths: Iterable[Path]) -> list[pytest.Module]:
-    """Return the files that mention tests on ranks, without importing them."""
-    files = [pytest.Module.from_parent(session, path=path) for path in paths]
-    return [*filter(signs.mentions_ranks, files)]
 
 
 def is_rank() -> bool:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from types import FrameType, FunctionType
+from types import FrameType, FunctionType, TracebackType
 from typing import Any
 
 import pytest
@@ -70,6 +70,12 @@ def unmatched_arguments(session: pytest.Session) -> list[tuple[str, Sequence[pyt
 def is_imported(file: pytest.Module) -> bool:
     """Return whether pytest has imported a file. With --lf it leaves out those without failures."""
     return vars(file).get("_obj") is not None
+
+
+def collection_traceback(report: pytest.CollectReport) -> TracebackType | None:
+    """In `pytest_make_collect_report`, return the traceback of the skip or the error that has ended an import."""
+    excinfo = getattr(getattr(report, "call", None), "excinfo", None)
+    return (excinfo.value.__cause__ or excinfo.value).__traceback__ if excinfo else None
 
 
 def has_failed_last(node: pytest.Item | pytest.Collector) -> bool:

@@ -1,30 +1,20 @@
-"""Decide whether a project needs MPI at all, where this process has collected no test on ranks.
-
-A project without the mark `ranks` and the fixture `comm` must start none, so its text is searched for these two. Which
-tests there are is then up to the ranks.
-"""
+"""Decide whether a file may have tests on ranks, where this process has collected none from it."""
 
 from __future__ import annotations
 
 import os
 import re
 import sys
-from collections.abc import Iterator
+import traceback
 from fnmatch import fnmatch
 from importlib.util import find_spec
-from itertools import product
 from pathlib import Path
 
 import pytest
 
 from hpcdl_plugins import pytest_private as private
-from hpcdl_plugins.pytest_marks import CONFTEST_TEXTS, is_ranks_decorator
+from hpcdl_plugins.pytest_marks import has_other_ranks_mark, is_ranks_decorator
 
-DEFINES_NAMES = rb"((fixture\(.*|\n\s*)name *= *|parametrize\(\s*(argnames *= *)?([\[(][^\])]*)?)"
-OTHER_COMM = rb"def comm\(|" + DEFINES_NAMES + rb"[\"'](\w+, *)*comm[\"',]"
-"""A file's own `comm`: a fixture that it defines, or a name that it parametrizes."""
-POSSIBLE_COMM = rb"import .*\bcomm\b|(?<!usefixtures\()[\"'](\w+, *)*comm[\"',]"
-"""What may be an imported fixture, a mock or a parameter, and may as well be a module or any other string."""
 FIXTURES_PLUGIN = "hpcdl-fixtures"
 """The name of the plugin that holds our `comm`."""
 
@@ -50,55 +40,37 @@ def may_use_ranks(collector: pytest.Collector) -> bool:
     return any(re.search(pattern, _read(file)) for file in files)
 
 
-def mentions_ranks(file: pytest.Module) -> bool:
-    """Return whether a file has the mark `ranks`, or a test that takes our `comm`, also through a fixture.
-
-    Ranks may collect tests from such a file even if this process finds none in it.
-    """
-    imports_mark = private.is_imported(file) and any(map(is_ranks_decorator, vars(file.obj).values()))
-    has_sign = imports_mark or re.search(rb"mark\.ranks\b", _read(file.path)) or comm_users(file)
-    return bool(has_sign and find_spec("mpi4py"))
+def names_mark(path: Path, config: pytest.Config) -> bool:
+    """Return whether a file's text names the mark `ranks`. If another mark has that name, ours has a number."""
+    pattern = rb"mark\.ranks\(\s*\d" if has_other_ranks_mark(config) else rb"mark\.ranks\b"
+    return bool(re.search(pattern, _read(path)) and find_spec("mpi4py"))
 
 
-def comm_users(file: pytest.Module) -> set[str]:
-    """If a file's text has a test that takes our `comm`, return that name and the functions that pass it on."""
+def module_marks(file: pytest.Module, report: pytest.CollectReport) -> list[pytest.Mark]:
+    """Return the marks `ranks` in a file's `pytestmark`, also if it has skipped itself or failed after setting that."""
+    variables = vars(file.obj) if private.is_imported(file) else {}
+    for frame, _ in traceback.walk_tb(private.collection_traceback(report)):
+        if frame.f_globals.get("__file__") == str(file.path):
+            variables = frame.f_globals
+    marks = variables.get("pytestmark")
+    return [each.mark for each in (marks if isinstance(marks, list) else [marks]) if is_ranks_decorator(each)]
+
+
+def hides_tests_of_comm(file: pytest.Module) -> bool:
+    """Return whether a file's text has tests that take our `comm`, of which this process has defined none."""
+    if not has_loaded_mpi() or not private.is_imported(file):
+        return False
     text = _read(file.path)
-    conftests = _conftest_text(file.config, file.path.parent)
-    if not re.search(rb"comm\b", text + conftests) or re.search(OTHER_COMM, text) or b"def comm(" in conftests:
-        return set()
-    if _has_foreign_comm(file):
-        return set()
-    signatures = re.findall(rb"def (\w+)\(([^)]*)", text + conftests)
-    functions = [(name.decode(), {*re.findall(r"\w+", each.decode(errors="replace"))}) for name, each in signatures]
-    names = {"comm"}
-    while users := {name for name, parameters in functions if parameters & names} - names:
-        names |= users
-    has_test = any(name.startswith("test") or file.funcnamefilter(name) for name in names)
-    is_used = has_test or names & fixtures_of_marks(file)
-    return names if is_used and not others_provide_comm(file.config.pluginmanager) else set()
-
-
-def fixtures_of_marks(file: pytest.Module) -> set[str]:
-    """Return the names that a file's text gives to the mark `usefixtures`."""
-    arguments = re.findall(rb"usefixtures\(([^)]*)", _read(file.path))
-    return {name.decode() for name in re.findall(rb"\w+", b" ".join(arguments))}
+    names = {name.decode() for name in re.findall(rb"(?m)^[ \t]+(?:async )?def (test\w*)\([^)]*\bcomm\b", text)}
+    if not names or "comm" in vars(file.obj) or others_provide_comm(file.config.pluginmanager):
+        return False
+    classes = [value for value in vars(file.obj).values() if issubclass(type(value), type)]
+    return all(names.isdisjoint(vars(owner)) for owner in (file.obj, *classes))
 
 
 def has_loaded_mpi() -> bool:
     """Return whether the project has asked MPI anything, and so may hide tests from a single process."""
     return "mpi4py.MPI" in sys.modules
-
-
-def imported_tests(file: pytest.Module) -> Iterator[Path]:
-    """Yield the modules from which a file may get tests that no single process sees.
-
-    It imports them under an `if`, or by `*` while they have an `if` themselves.
-    """
-    indented = re.findall(rb"(?m)^[ \t]+(?:from|import) [^(\n]*(?:\(\s*\w*)?", _conditional(file.path))
-    yield from _imported_files(file.path, indented)
-    for path in _imported_files(file.path, re.findall(rb"(?m)^from .* import \*", _read(file.path))):
-        if re.search(rb"\b(def|import|ranks)\b", _conditional(path)):
-            yield path
 
 
 def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:
@@ -109,39 +81,6 @@ def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:
     folders = [*config.getini("norecursedirs"), "__pycache__"]
     is_environment = any(os.path.exists(path / name) for name in ("pyvenv.cfg", "conda-meta"))
     return is_environment or any(path.match(pattern) for pattern in folders)
-
-
-def _has_foreign_comm(file: pytest.Module) -> bool:
-    """Return whether a file gets its `comm` from elsewhere. If it may have skipped itself by MPI, the ranks decide."""
-    if private.is_imported(file):
-        return private.fixture_name(vars(file.obj).get("comm"), "comm") == "comm"
-    return not has_loaded_mpi() and bool(re.search(POSSIBLE_COMM, _read(file.path)))
-
-
-def _conditional(path: Path) -> bytes:
-    """Return a file's text from its first `if` on, without the bodies of its functions."""
-    text = re.sub(rb"(?m)^([ \t]*)(?:async )?def .*(?:\n(?:\1[ \t)].*|[ \t\r]*)$)*", rb"\1def", _read(path))
-    first_if = re.search(rb"(?m)^[ \t]*if\b", text)
-    return text[first_if.start() :] if first_if else b""
-
-
-def _imported_files(importer: Path, statements: list[bytes]) -> Iterator[Path]:
-    """Yield the files that these import statements may name, without importing their packages."""
-    pattern = rb"(?:from +(\.*)([\w.]*) +)?import +\(?\s*([\w.]*)"
-    for dots, package, name in {*re.findall(pattern, b"\n".join(statements))}:
-        folders = importer.parents[len(dots) - 1 : len(dots)] if dots else [importer.parent, *sys.path]
-        for module in package, b".".join([package, name]):
-            for folder, ending in product(folders, [".py", "/__init__.py"]):
-                if os.path.isfile(path := os.path.join(folder, *module.decode().split(".")) + ending):
-                    yield Path(path)
-
-
-def _conftest_text(config: pytest.Config, folder: Path) -> bytes:
-    """Return the text of the conftest files in and above a folder."""
-    texts = config.stash.setdefault(CONFTEST_TEXTS, {})
-    if folder not in texts:
-        texts[folder] = b"\n".join(_read(each / "conftest.py") for each in (folder, *folder.parents))
-    return texts[folder]
 
 
 def _read(path: Path) -> bytes:

@@ -21,6 +21,7 @@ PRELOADED = ("pytest", "numpy", "torch._dynamo", "torch.distributed.fsdp", "torc
 READ_AT_START = ("PYTHON", "TORCH_", "OMP_", "MKL_", "CUDA_", "FAKE", "HF_", "LD_", "MALLOC_", "LANG", "LC_")
 """Prefixes of the variables that the server's Python and its libraries have read already."""
 ADOPTED = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCH_NCCL_ASYNC_ERROR_HANDLING")  # the last is torchrun's, and read late
+IGNORED = ("PYTHONHASHSEED",)  # the plugin sets it for all ranks, while hpcdl must work with a seed for each
 LOADED_FROM_PATH = ("sitecustomize", "torch", "hpcdl_backend")
 HOST = ("net", "uts", "ipc", "mnt")  # the namespaces that make a host of tests/cluster
 SERVERS = 2  # even and odd ranks differ in their hash seeds and addresses, as real ranks do
@@ -57,7 +58,7 @@ def setup():
     """Describe what a fork cannot take over from another process."""
     import resource
 
-    read = {name: value for name, value in sorted(variables().items()) if name not in (*ADOPTED, FOLDER)}
+    read = {name: value for name, value in sorted(variables().items()) if name not in (*ADOPTED, *IGNORED, FOLDER)}
     libraries = {*read.pop("LD_LIBRARY_PATH", "").split(":")} - {
         "",
         f"{sys.prefix}/lib",

@@ -204,11 +204,12 @@ def test_a_file_that_skips_itself_on_one_process(tmp_path, monkeypatch, choice):
     compare(tmp_path, monkeypatch, {"test_it": SKIPS_ALONE, "test_other": ORDINARY}, *SKIPS_CHOICES[choice])
 
 
+MARK = "pytestmark = pytest.mark.ranks(2)\n"
 IGNORING = "collect_ignore = ['test_it.py'] * (size == 1)"
 HIDDEN = {
-    "imported": {"test_it": "if size > 1:\n    from cases import *", "cases": CLASS.format("")},
+    "imported": {"test_it": f"{MARK}if size > 1:\n    from cases import *", "cases": CLASS.format("")},
     "imported beside an ordinary test": {
-        "test_it": f"{ORDINARY}if size > 1:\n    globals().update(TestIt=__import__('cases').TestIt)",
+        "test_it": f"{ORDINARY}if size > 1:\n    from cases import TestIt\n    pytest.mark.ranks(2)(TestIt)",
         "cases": CLASS.format(""),
     },
     "ignored": {"test_it": CLASS.format(""), "ignoring": IGNORING},
@@ -232,7 +233,7 @@ HIDDEN_CHOICES = {
         for choice, (_, jobs) in HIDDEN_CHOICES.items()
     ],
 )
-def test_a_file_in_which_one_process_sees_no_sign_of_ranks(tmp_path, monkeypatch, kind, choice):
+def test_a_file_in_which_one_process_sees_no_test_on_ranks(tmp_path, monkeypatch, kind, choice):
     files = HIDDEN[kind] | {"test_other": "@pytest.mark.ranks(2)\ndef test_elsewhere(): pass"}
     compare(tmp_path, monkeypatch, files, *HIDDEN_CHOICES[choice])
 
@@ -240,13 +241,13 @@ def test_a_file_in_which_one_process_sees_no_sign_of_ranks(tmp_path, monkeypatch
 @pytest.mark.exhaustive
 def test_the_job_of_each_number_of_ranks_looks_for_hidden_files(tmp_path):
     conftest = "from mpi4py import MPI\ncollect_ignore = ['test_it.py'] * (MPI.COMM_WORLD.size < 3)"
-    write(tmp_path, conftest=conftest, test_it="def test_it(comm): pass", test_other="def test_other(comm): pass")
+    write(tmp_path, conftest=conftest, test_it=FAILS_ON_3, test_other="def test_other(comm): pass")
     assert "test_it.py::test_it[np3]" in run(tmp_path, "--collect-only", "-q", "-o", "ranks=1 2 3").output
 
 
 @pytest.mark.exhaustive
 def test_an_error_in_a_file_that_only_the_ranks_import_fails_the_run(tmp_path):
-    write(tmp_path, conftest=HEAD + IGNORING, test_it="import absent", test_other="def test_it(comm): pass")
+    write(tmp_path, conftest=HEAD + IGNORING, test_it=f"import absent\n{MARK}", test_other="def test_it(comm): pass")
     done = run_here(tmp_path)
     assert done.status == pytest.ExitCode.INTERRUPTED and "No module named 'absent'" in done.output, done.output
 
@@ -271,7 +272,7 @@ def test_the_ranks_pass_over_the_files_of_others_that_they_cannot_import_and_tho
 WORLD = "from mpi4py import MPI\nsize = MPI.COMM_WORLD.size\n"
 FAILS_ON_3 = "import pytest\n@pytest.mark.ranks(3)\ndef test_it(comm): assert comm.rank < 2"
 UNSEEN = {
-    "imported": {"test_a": f"{WORLD}{ORDINARY}if size > 1:\n    from cases import *", "cases": FAILS_ON_3},
+    "imported": {"test_a": f"{WORLD}import pytest\n{MARK}if size > 1:\n    from cases import *", "cases": FAILS_ON_3},
     "file": {"conftest": f"{WORLD}collect_ignore = ['test_a.py'] * (size == 1)", "test_a": FAILS_ON_3},
     "folder": {"conftest": f"{WORLD}collect_ignore = ['mpi'] * (size == 1)", "mpi/test_a": FAILS_ON_3},
 }
@@ -280,7 +281,7 @@ UNSEEN = {
 @pytest.mark.thorough
 @pytest.mark.exhaustive(but="imported")
 @pytest.mark.parametrize("way", UNSEEN)
-def test_tests_on_ranks_run_although_one_process_collects_no_file_with_the_mark(tmp_path, way):
+def test_tests_on_ranks_run_although_one_process_collects_none(tmp_path, way):
     (tmp_path / "mpi").mkdir()
     write(tmp_path, **UNSEEN[way])
     done = run(tmp_path)
@@ -294,6 +295,8 @@ def test_an_error_in_a_module_of_tests_that_only_the_ranks_import_fails_the_run(
     assert done.status == pytest.ExitCode.INTERRUPTED and "No module named 'absent'" in done.output, done.output
 
 
+ON_3 = "@pytest.mark.ranks(3)\ndef test_other(): pass\n"
+"""It puts a file among those that ranks import, and `-k` leaves it out of the job that runs the tests."""
 SCALED = """
 import library
 @pytest.mark.ranks(2)
@@ -301,10 +304,9 @@ import library
 def test_scale(name): assert library.SCALES[name] == 1
 """
 REGISTRIES = {
-    # What test_a does to the library, and the arguments.
-    "adds": ("SCALES['tree'] = 5", ""),
-    "replaces": ("SCALES = {'tree': 5}", ""),
-    "is named last": ("SCALES['tree'] = 5", "test_b.py test_a.py::test_ordinary"),
+    # What test_a does to the library.
+    "adds": "SCALES['tree'] = 5",
+    "replaces": "SCALES = {'tree': 5}",
 }
 
 
@@ -312,9 +314,8 @@ REGISTRIES = {
 @pytest.mark.exhaustive(but="replaces")
 @pytest.mark.parametrize("way", REGISTRIES)
 def test_a_case_that_exists_because_another_file_was_imported_runs(tmp_path, monkeypatch, way):
-    change, arguments = REGISTRIES[way]
-    files = {"library": "SCALES = {'ring': 1}", "test_a": f"import library\nlibrary.{change}\n{ORDINARY}"}
-    compare(tmp_path, monkeypatch, files | {"test_b": SCALED}, arguments, jobs=3)
+    files = {"library": "SCALES = {'ring': 1}", "test_a": f"import library\nlibrary.{REGISTRIES[way]}\n{ON_3}"}
+    compare(tmp_path, monkeypatch, files | {"test_b": SCALED}, "-k 'not test_other'", jobs=3)
 
 
 HALF_CHANGED = {
@@ -329,27 +330,24 @@ HALF_CHANGED = {
 def test_a_case_runs_with_the_value_and_the_id_that_another_file_has_given_it(tmp_path, monkeypatch, part):
     marks = f'@pytest.mark.ranks(2)\n@pytest.mark.parametrize("scale", {HALF_CHANGED[part]})'
     test = 'def test_scale(scale, request): assert scale == 1 and "tree" not in request.node.name'
-    files = {"library": "SCALES = {'ring': 1}", "test_a": f"import library\nlibrary.SCALES = {{'tree': 5}}\n{ORDINARY}"}
-    compare(tmp_path, monkeypatch, files | {"test_b": f"import library\n{marks}\n{test}"}, "", jobs=3)
+    files = {"library": "SCALES = {'ring': 1}", "test_a": f"import library\nlibrary.SCALES = {{'tree': 5}}\n{ON_3}"}
+    compare(
+        tmp_path, monkeypatch, files | {"test_b": f"import library\n{marks}\n{test}"}, "-k 'not test_other'", jobs=3
+    )
 
 
 @pytest.mark.thorough
 def test_all_ranks_import_the_other_files_if_one_of_them_needs_those(tmp_path):
     needs = f"{WORLD}import sys\nassert MPI.COMM_WORLD.rank == 0 or 'test_a' in sys.modules\ndef test_it(comm): pass"
-    write(tmp_path, test_a=ORDINARY, test_b=needs)
-    done = run(tmp_path)
-    assert done.verdicts == {"test_ordinary": "passed", "test_it[np2]": "passed"}, done.output
+    write(tmp_path, test_a=f"import pytest\n{ON_3}", test_b=needs)
+    done = run(tmp_path, "-k", "not test_other")
+    assert done.verdicts == {"test_it[np2]": "passed"}, done.output
 
 
 ONLY_ON_RANKS = f"{HEAD}if size > 1:\n    import absent"
 BROKEN = {
-    "conftest": {"sub/conftest": ONLY_ON_RANKS, "sub/test_a": f"{ORDINARY}if False:\n    def test_it(comm): pass"},
-    "file without names": {
-        "test_a": "from gate import *",
-        "gate": f"{ONLY_ON_RANKS}\n__all__ = []",
-        "test_b": "def test_it(comm): pass",
-    },
-    "file without tests": {"test_a": ONLY_ON_RANKS, "test_b": "def test_it(comm): pass"},
+    "conftest": {"sub/conftest": ONLY_ON_RANKS, "sub/test_a": f"import pytest\n{MARK}"},
+    "file without tests": {"test_a": f"{ONLY_ON_RANKS}\n{MARK}", "test_b": "def test_it(comm): pass"},
 }
 
 

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from testing.projects import UNASKED, collect, run, run_here, use_launcher, write
 
+from hpcdl.testing import discovery
 from hpcdl.testing.requirements import counts, time_limit_s
 from hpcdl_plugins import pytest_plugin, pytest_signs
 from hpcdl_plugins.pytest_marks import FOLDER, ranks_of
@@ -361,14 +362,26 @@ def test_a_suite_with_its_own_comm_launches_no_ranks(tmp_path, monkeypatch, sour
     assert [*done.verdicts.values()] == ["passed"] and not (tmp_path / "launched").exists(), done.output
 
 
-@pytest.mark.parametrize("has_loaded_mpi", [False, True])
-def test_a_skipped_file_that_may_mock_comm_is_left_to_ranks_only_beside_mpi(tmp_path, monkeypatch, has_loaded_mpi):
-    skips = "import pytest\npytest.importorskip('absent')\n@patch.object(app, 'comm')\ndef test_it(comm): pass"
-    write(tmp_path, test_it=skips)
-    monkeypatch.setattr(pytest_signs, "has_loaded_mpi", lambda: has_loaded_mpi)
+UNMARKED = {
+    # A file without the mark, and whether a warning says that it needs one.
+    "hidden": ("if False:\n    def test_it(comm): pass", True),
+    "hidden method": ("class TestIt:\n    if False:\n        def test_it(self, comm): pass", True),
+    "skipped": ("import pytest\npytest.importorskip('absent')\ndef test_it(comm): pass", False),
+    "own parameter": (
+        "import pytest\nclass TestIt:\n    @pytest.mark.parametrize('comm', [1])\n    def test_it(self, comm): pass",
+        False,
+    ),
+}
+
+
+@pytest.mark.parametrize("case", UNMARKED)
+def test_a_file_without_the_mark_and_without_a_collected_test_on_ranks_launches_none(tmp_path, monkeypatch, case):
+    source, warns = UNMARKED[case]
+    write(tmp_path, test_it=source)
+    monkeypatch.setattr(pytest_signs, "has_loaded_mpi", lambda: True)
     use_launcher(tmp_path, monkeypatch, "touch launched")
     done = run_here(tmp_path, "--collect-only")
-    assert (tmp_path / "launched").exists() == has_loaded_mpi, done.output
+    assert not (tmp_path / "launched").exists() and ("add pytestmark = " in done.output) == warns, done.output
 
 
 @pytest.mark.parametrize("launcher", ["missing", "broken"])
@@ -382,6 +395,8 @@ def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monk
     done = run_here(tmp_path, "--collect-only", "-q", "-o", "filterwarnings=error")
     assert done.status == 0 and "test_marked.py::test_ranked[np2]" in done.output, done.output
     assert "2 ranks could not be asked" in done.output and "nothere" in done.output
+    if launcher == "broken":
+        assert run_here(tmp_path, "test_marked.py", "-k", "plain").verdicts == {"test_plain": "passed", "np2": "failed"}
     for words in ["test_marked.py"], ["test_skips.py"], ["test_marked.py", "-k", "plain or other"]:
         done = run_here(tmp_path, *words)
         assert done.status not in (0, pytest.ExitCode.NO_TESTS_COLLECTED) and "nothere" in done.output, done.output
@@ -391,64 +406,29 @@ def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monk
     assert run_here(tmp_path, "-k", "plain and not np2 and not np3").status == 0
 
 
-METHOD = "class Test{}:\n    def test_a(self, comm): pass\n"
+HIDDEN_TEST = "if False:\n    @ranks(4)\n    def test_a(comm): pass\n"
+SKIP = "pytest.skip('', allow_module_level=True)\n"
 ASKED = {
     # A file's source, the arguments, and the numbers of ranks that are asked for its tests.
     "each number": ("@ranks(3, 1)\ndef test_a(): pass\ndef test_b(comm): pass", [], "1 2 3"),
+    "the setting": ("@ranks(3)\ndef test_a(): pass", ["-o", "ranks=3 5"], "3 5"),
     "keyword": ("@ranks(2, 64)\ndef test_a(): pass", ["-k", "np2"], "2"),
     "unknown keyword": ("@ranks(2)\ndef test_a(): pass", ["-k", "other"], "2"),
     "mark": ("@pytest.mark.skip\n@ranks(64)\ndef test_a(): pass\ndef test_b(comm): pass", ["-m", "not skip"], "2"),
-    "deselected": ("@ranks(64)\ndef test_a(): pass", ["--deselect", "test_it.py::test_a"], ""),
+    "deselected": ("@ranks(64)\ndef test_a(): pass", ["--deselect", "test_it.py::test_a"], "2"),
     "name": ("@ranks(3)\ndef test_a(): pass\n@ranks(4)\ndef test_b(): pass", ["test_it.py::test_a"], "3"),
     "id": ("@ranks(3, 4)\ndef test_a(): pass", ["test_it.py::test_a[7-np4]"], "4"),
-    "undefined": ("if False:\n    @ranks(4)\n    def test_a(comm): pass", [], "4"),
+    "undefined": (HIDDEN_TEST, [], "2"),
     "undefined id": ("if False:\n    def test_a(comm): pass", ["test_it.py::test_a[np5]"], "5"),
-    "undefined, not ranks": ("if False:\n    @ranks(4)\n    def test_a(): pass", ["-m", "not ranks"], ""),
-    "by a fixture": ("if False:\n    def test_a(folder): pass", [], "2"),
-    "by usefixtures": ("if False:\n    @pytest.mark.usefixtures('cache', 'comm')\n    def test_a(): pass", [], "2"),
-    "beside a string": ("if False:\n    def test_a(comm): return {'comm': comm}", [], "2"),
-    "beside a value": (
-        "if False:\n    @pytest.mark.parametrize('x', ['comm'])\n    def test_a(x, comm): pass",
-        [],
-        "2",
-    ),
-    "a parameter": (
-        "if False:\n    @pytest.mark.parametrize(('x', 'comm'), [])\n    def test_a(x, comm): pass",
-        [],
-        "",
-    ),
-    "a named fixture": (
-        "@pytest.fixture(params=[int()], name='comm')\ndef f(): pass\nif False:\n    def test_a(comm): pass",
-        [],
-        "",
-    ),
-    "an imported module": ("import json as comm\nif False:\n    def test_a(comm): pass", [], "2"),
-    "another fixture": (
-        "def f(comm): pass\nif False:\n    @pytest.mark.usefixtures('cache')\n    def test_a(): pass",
-        [],
-        "",
-    ),
-    "argnames": ("if False:\n    @pytest.mark.parametrize(argnames='comm')\n    def test_a(comm): pass", [], ""),
-    "marked on ranks": ("if False:\n    pytestmark = ranks(3)\ndef test_a(): pass", [], "3"),
-    "namesake": ("def test_a(): pass\nif False:\n    class TestA:\n        def test_a(self, comm): pass", [], "2"),
-    "collected namesakes": (
-        f"@ranks(3)\n{METHOD.format('A')}@ranks(4)\n{METHOD.format('B')}",
-        ["-k", "not TestB"],
-        "3",
-    ),
-    "another prefix": ("if False:\n    def check_a(*, comm): pass", ["-o", "python_functions=check"], "2"),
-    "computed": ("SIZES = range(3, 5)\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
-    "a sum": ("N = 3\nif False:\n    @ranks(N + 1)\n    def test_a(): pass", [], "4"),
-    "listed": ("SIZES = [3, 4]\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
-    "a call": ("if False:\n    @ranks(int('4'))\n    def test_a(): pass", [], "4"),
-    "unknown beside known": (
-        "@ranks(1)\ndef test_a(): pass\nif False:\n    @ranks(N)\n    def test_b(): pass",
-        [],
-        "1 2",
-    ),
-    "constant": ("N = 4\npytest.skip('', allow_module_level=True)\n@ranks(N)\ndef test_a(): pass", [], "4"),
-    "imported mark": ("from conftest import three, many\nif False:\n    @three\n    def test_a(): pass", [], "3"),
-    "in a string": ("'@ranks(64)'  # @ranks(32)\ndef test_a(): pass", [], ""),
+    "undefined, not ranks": (HIDDEN_TEST, ["-m", "not ranks"], ""),
+    "pytestmark": (f"pytestmark = ranks(4)\n{HIDDEN_TEST}", [], "2 4"),
+    "pytestmark, not its number": (f"pytestmark = ranks(4)\n{HIDDEN_TEST}", ["-k", "not np4"], "2"),
+    "pytestmark before a skip": (f"N = 3\npytestmark = [pytest.mark.skip, ranks(N + 1)]\n{SKIP}", [], "2 4"),
+    "pytestmark before an error": ("pytestmark = ranks(4)\nimport absent", [], "2 4"),
+    "imported pytestmark": ("from conftest import three as pytestmark", [], "2 3"),
+    "imported marks": (f"from conftest import *\n{SKIP}", [], ""),
+    "in a string": ("'@ranks(64)'  # @ranks(32)\ndef test_a(): pass", [], "2"),
+    "another plugin's mark": ("@ranks('gold')\ndef test_a(): pass", ["-o", "markers=ranks"], ""),
     "fixtures": ("def test_a(comm): pass", ["--fixtures"], ""),
 }
 
@@ -457,8 +437,7 @@ ASKED = {
 def test_each_number_of_ranks_that_may_have_selected_tests_is_asked_once_for_all_files(tmp_path, monkeypatch, case):
     source, words, sizes = ASKED[case]
     source = "import pytest\n" + source.replace("ranks(", "pytest.mark.ranks(")
-    conftest = "import pytest\n@pytest.fixture\ndef folder(comm): pass\n"
-    conftest += "three, many = pytest.mark.ranks(3), pytest.mark.ranks(64)"
+    conftest = "import pytest\nthree, many = pytest.mark.ranks(3), pytest.mark.ranks(64)"
     write(tmp_path, conftest=conftest, test_it=source, test_other="" if words else source)
     (tmp_path / "asked").touch()
     use_launcher(tmp_path, monkeypatch, 'echo "$2" >> asked')
@@ -467,41 +446,11 @@ def test_each_number_of_ranks_that_may_have_selected_tests_is_asked_once_for_all
 
 
 MARKED = "import pytest\n@pytest.mark.ranks(3)\ndef test_it(): pass"
-IMPORTS = "def test_plain(): pass\nif False:\n    {}"
-SKIPS = "import pytest, {}\npytest.skip('', allow_module_level=True)\ndef test_it(comm): pass"
 UNSEEN = {
     # The files, the arguments, and the numbers of ranks that are asked.
-    "a module comm": ({"test_a": SKIPS.format("sub.comm"), "sub/comm": ""}, [], "2"),
-    "names of a module": ({"test_a": IMPORTS.format("from cases import *"), "cases": MARKED}, [], "3"),
-    "a module": ({"test_a": IMPORTS.format("import sub.cases"), "sub/cases": MARKED}, ["test_a.py"], "3"),
-    "relative": (
-        {"sub/test_a": IMPORTS.format("from . import cases"), "sub/cases": "def test_it(comm): pass"},
-        [],
-        "2",
-    ),
-    "a parent's": ({"sub/test_a": IMPORTS.format("from ..cases import *"), "cases": MARKED}, [], "3"),
-    "on the path": ({"sub/test_a": IMPORTS.format("from cases import test_it"), "cases": MARKED}, [], "3"),
-    "a package": ({"test_a": IMPORTS.format("pass\n\n    from sub import *"), "sub/__init__": MARKED}, [], "3"),
-    "a long if": ({"test_a": "if (\n    False\n):\n    from cases import *", "cases": MARKED}, [], "3"),
-    "in a class": (
-        {"test_a": "class TestA:\n  def test_a(self): 0\n  if False:\n    from cases import test_it", "cases": MARKED},
-        [],
-        "3",
-    ),
-    "not exported": ({"test_a": "from cases import *", "cases": "__all__ = []\ndef test_it(comm): pass"}, [], ""),
-    "under elif": ({"test_a": "if True: pass\nelif True:\n    from cases import *", "cases": MARKED}, [], "3"),
-    "under else": ({"test_a": "if True: pass\nelse:\n    from cases import *", "cases": MARKED}, [], "3"),
-    "imported here": ({"test_a": "from cases import *", "cases": MARKED}, ["-k", "not test_it"], ""),
-    "by a star": ({"test_a": "from cases import *", "cases": IMPORTS.format("def test_it(comm): pass")}, [], "2"),
-    "in a function": ({"test_a": "if False: pass\ndef test_a():\n    import cases", "cases": MARKED}, [], ""),
-    "their comm": (
-        {"conftest": "collect_ignore = ['sub']", "sub/conftest": "def comm(): 0", "sub/test_a": "def test_it(comm): 0"},
-        [],
-        "",
-    ),
-    "no tests": ({"test_a": IMPORTS.format("import cases"), "cases": "def total(comm): pass"}, [], ""),
-    "not ranks": ({"test_a": IMPORTS.format("import cases"), "cases": MARKED}, ["-m", "not ranks"], ""),
-    "ignored": ({"conftest": "collect_ignore = ['sub']", "sub/test_a": MARKED}, [], "3"),
+    "ignored": ({"conftest": "collect_ignore = ['sub']", "sub/test_a": MARKED}, [], "2"),
+    "unmarked": ({"conftest": "collect_ignore = ['sub']", "sub/test_a": "def test_it(comm): pass"}, [], ""),
+    "not ranks": ({"conftest": "collect_ignore = ['sub']", "sub/test_a": MARKED}, ["-m", "not ranks"], ""),
     "not named": ({"conftest": "collect_ignore = ['sub']", "sub/test_a": MARKED, "test_b": ""}, ["test_b.py"], ""),
     "by an option": ({"sub/test_a": MARKED}, ["--ignore=sub/"], ""),
     "by a pattern": ({"sub/test_a": MARKED}, ["--ignore-glob=*_a.py"], ""),
@@ -511,7 +460,7 @@ UNSEEN = {
 
 @pytest.mark.parametrize("has_loaded_mpi", [False, True])
 @pytest.mark.parametrize("case", UNSEEN)
-def test_a_project_that_has_loaded_mpi_is_asked_for_the_tests_that_it_hides(
+def test_a_project_that_has_loaded_mpi_is_asked_for_the_files_that_it_ignores(
     tmp_path, monkeypatch, case, has_loaded_mpi
 ):
     files, words, sizes = UNSEEN[case]
@@ -519,6 +468,6 @@ def test_a_project_that_has_loaded_mpi_is_asked_for_the_tests_that_it_hides(
     write(tmp_path, **files)
     (tmp_path / "asked").touch()
     use_launcher(tmp_path, monkeypatch, 'echo "$2" >> asked')
-    monkeypatch.setattr(pytest_signs, "has_loaded_mpi", lambda: has_loaded_mpi)
+    monkeypatch.setattr(discovery, "has_loaded_mpi", lambda: has_loaded_mpi)
     done = run_here(tmp_path, "--collect-only", *words)
     assert (tmp_path / "asked").read_text().split() == sizes.split() * has_loaded_mpi, done.output

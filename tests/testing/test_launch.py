@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 from limits import HANG_S
-from testing.projects import use_launcher
+from testing.projects import use_launcher, write
 
 from hpcdl.testing import Job, launch, run_ranks
 
@@ -247,3 +247,50 @@ time.sleep(1e6)
     text = (tmp_path / "output").read_text()
     assert [is_alive(pid) for pid in re.findall(r"pid=(\d+)", text)] == [False, False]
     assert not [*filter(os.path.exists, re.findall(r"/dev/shm/(?:mpich_shm_|sm_segment)\S+", text))]
+
+
+HANGS = """
+import os, signal, time
+from mpi4py import MPI
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+found = MPI.COMM_WORLD.gather(f"pid={os.getpid()} pid={os.getppid()} {open('/proc/self/maps').read()}")
+if found:
+    with open("found", "w") as file:
+        print(*found, "ready", file=file)
+time.sleep(1e6)
+"""
+CALLERS = {
+    "run_ranks": "hpcdl.testing.run_ranks(2, 'hangs.py', timeout_s=1e6)",
+    "pytest": "import pytest; pytest.main(['-o', 'ranks_timeout=0'])",
+    # The thread ends at once, and the child lives until its input closes.
+    "thread and fork": "thread = threading.Thread(target=hpcdl.testing.Job, args=(2, 'hangs.py')); thread.start(); "
+    "thread.join(); os.fork(); os.read(0, 1)",
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["pytest-SIGTERM", "thread and fork-SIGKILL"])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+@pytest.mark.parametrize("caller", CALLERS)
+def test_no_rank_and_no_shared_memory_outlive_a_caller_that_is_killed(tmp_path, caller, number):
+    write(tmp_path, hangs=HANGS, test_it="def test_it(comm): import hangs")
+    (found := tmp_path / "found").touch()
+    command = [sys.executable, "-c", f"import os, threading, hpcdl.testing; {CALLERS[caller]}"]
+    with subprocess.Popen(
+        command, cwd=tmp_path, env=os.environ | {"PYTEST_ADDOPTS": ""}, stdin=subprocess.PIPE
+    ) as process:
+        wait_until(lambda: found.read_text().endswith("ready\n") or process.poll() is not None)
+        pids = re.findall(r"pid=(\d+)", found.read_text())
+        files = re.findall(r"/dev/shm/(?:mpich_shm_|sm_segment)\S+", found.read_text())
+        assert len(pids) == 4 and all(map(is_alive, pids))
+        process.send_signal(number)
+        wait_until(lambda: not any(map(is_alive, pids)) and not any(map(os.path.exists, files)))
+
+
+def test_a_job_that_has_ended_or_failed_to_start_leaves_no_helper(launcher, tmp_path, monkeypatch):
+    launcher("exit 0")
+    monkeypatch.setenv("MARK", value := uuid.uuid4().hex)
+    run_ranks(1, timeout_s=HANG_S)
+    with pytest.raises(FileNotFoundError):
+        Job(1, cwd=tmp_path / "absent")
+    assert launch.marked_pids(f"MARK={value}") == []

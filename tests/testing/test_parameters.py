@@ -4,7 +4,7 @@ import re
 from importlib.util import find_spec
 
 import pytest
-from testing.projects import run, write
+from testing.projects import UNASKED, run, write
 
 pytestmark = pytest.mark.thorough
 TESTS = """
@@ -17,24 +17,13 @@ def is_common(value): return world.allgather(value) == [value, value]
 @pytest.mark.parametrize("equal", [[1], [2]])
 @pytest.mark.parametrize("x", [(world.rank, threading.Lock())])
 def test_one_id(x, equal): assert is_local(x[0])
-@pytest.mark.parametrize("x", [world.rank, 1 - world.rank])
-def test_turned(x): assert not is_common(x)
+@pytest.mark.parametrize("x", [world.rank, 10 + world.rank])
+def test_own(x): assert is_local(x % 10)
 @pytest.mark.parametrize("x", [random.random(), random.random()])
 def test_drawn(x): assert not is_common(x)
 @pytest.fixture(params=[{"rank": world.rank}])
 def settings(request): return request.param
 def test_fixture(comm, settings): assert is_local(settings["rank"])
-@pytest.mark.parametrize("word", {*"abcdef"})
-def test_set(word, request): assert is_common(word) and f"[{word}-" in request.node.name
-@pytest.mark.parametrize("pair", {(word, 1) for word in "abcdef"})
-def test_set_of_pairs(pair): assert is_common(pair)
-WORDS, KINDS = {*"ghijkl"}, {type(word, (), {}) for word in sorted("mnopqr", reverse=world.rank)}
-@pytest.mark.parametrize("word", list(WORDS))
-def test_listed_set(word): assert is_common(word)
-@pytest.fixture(params=KINDS)
-def kind(request): return request.param
-def test_set_of_a_fixture(kind): assert is_common(kind.__name__)
-def test_hashes_differ(): assert not is_common(hash("a"))
 
 @pytest.mark.parametrize("x", range(1 + world.rank))
 def test_lacking(x): pass
@@ -42,24 +31,33 @@ def test_lacking(x): pass
 @pytest.mark.parametrize("a", ["halving", "halving-doubling"])
 def test_twins(a, b): assert (a, b) != ("halving", "doubling-sum")
 @pytest.mark.parametrize("role", ["sender", "receiver"][:: 1 - 2 * world.rank])
-def test_roles(role): assert not is_common(role)
-@pytest.mark.parametrize("x", [{"word": word} for word in {*"abcdefghijkl"}])
-def test_from_set(x): assert is_common(x)
+def test_roles(role): pass
+WORDS = {*"abcdefghijkl"}
+@pytest.mark.parametrize("word", list(WORDS))
+def test_set(word, request): assert is_common(word) and f"[{word}-" in request.node.name
+@pytest.fixture(params=[{"word": word} for word in WORDS])
+def made_from_set(request): return request.param
+def test_from_set(made_from_set): assert is_common(made_from_set)
 """
 
 
-@pytest.mark.parametrize("ranks", [0, 2], ids=["started", "mpiexec"])
-def test_each_rank_runs_its_own_values_and_a_case_that_one_lacks_fails(tmp_path, ranks):
+@pytest.mark.exhaustive(only="unlisted")
+@pytest.mark.parametrize(("ranks", "words"), [(0, []), (0, UNASKED), (2, [])], ids=["started", "unlisted", "mpiexec"])
+def test_each_rank_runs_its_own_values_and_cases_that_one_lacks_or_has_in_another_order_fail(tmp_path, ranks, words):
     write(tmp_path, test_it=TESTS)
-    words = ["-p", "hpcdl", "-rf", "-o", "filterwarnings=ignore::DeprecationWarning"]
+    words = ["-p", "hpcdl", "-rf", *words]
+    if UNASKED[1] in words:  # there, further cases are an error of the collection
+        write(tmp_path, test_it=TESTS.replace("range(1 + world.rank)", "[0]"))
     done = run(tmp_path, *words, ranks=ranks, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTHONHASHSEED="random")
-    # Only a listing job, with its one seed, can tell the last two apart.
-    refused = ["test_roles"] * 2 + ["test_from_set"] * 12 if ranks else []
-    failed = ["test_lacking", "test_twins", *refused]
+    failed = ["test_lacking"] * (UNASKED[1] not in words) + ["test_twins"] + ["test_roles"] * 2
+    if ranks:  # the user's own launcher gives each rank another seed
+        failed += ["test_set"] * 12 + ["test_from_set"] * 12
     assert re.findall(r"(?m)^FAILED test_it.py::(\w+)", done.output) == failed, done.output
-    assert f"{len(failed)} failed, {50 - len(refused)} passed in" in done.output, done.output
-    assert not ranks or "Rank 1: the values of role are in another order" in done.texts["test_roles[sender-np2]"]
-    assert "Rank 0: this case was not collected; the rank has 1 of the 2 cases" in done.texts["test_lacking[1-np2]"]
+    assert [*done.verdicts.values()].count("passed") >= 7 + 24 * (not ranks), done.output
+    text = done.texts["test_roles[sender-np2]"]
+    assert "Rank 1: the values of role are in another order than on rank 0: sort them" in text
+    if "test_lacking" in failed:
+        assert "Rank 0: this case was not collected; the rank has 1 of the 2" in done.texts["test_lacking[1-np2]"]
 
 
 SNAPSHOTS = """

@@ -3,8 +3,10 @@
 import io
 import json
 import random
+import selectors
 import subprocess
 import sys
+import threading
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -13,10 +15,11 @@ import pytest
 from limits import HANG_S
 from testing.projects import UNASKED, run_here, use_launcher, write
 
+import hpcdl
 from hpcdl.testing import job as rank_job
 from hpcdl.testing import rank_main, starter
 from hpcdl.testing.requirements import all_stacks
-from hpcdl.testing.selection import Required, RunRequest
+from hpcdl.testing.selection import Files, RunRequest
 from hpcdl_plugins import pytest_marks
 
 TESTS = """
@@ -142,6 +145,12 @@ def test_ranks_start_mpi_although_the_variable_keeps_the_login_node_from_it(run,
     assert "start=1" in run("echo start=$MPI4PY_RC_INITIALIZE", "-k", "1-np2").texts["test_ranked[1-np2]"]
 
 
+@pytest.mark.parametrize(("given", "seed"), [("", "1"), ("random", "1"), ("0", "0"), ("77", "77")])
+def test_all_ranks_get_one_hash_seed_which_may_be_the_users(run, monkeypatch, given, seed):
+    monkeypatch.setenv("PYTHONHASHSEED", given)
+    assert f"seed={seed};" in run('echo "seed=$PYTHONHASHSEED;"', "-k", "1-np2").texts["test_ranked[1-np2]"]
+
+
 def test_ranks_import_only_the_files_of_their_own_tests(run, watcher, tmp_path):
     write(tmp_path, test_plain="def test_plain(): pass", test_more="def test_more(comm): pass")
     run("", "-k", "not np3")
@@ -208,7 +217,7 @@ def test_events_arrive_whole_when_their_file_grows_during_a_read(pytestconfig, m
 
     monkeypatch.setattr(rank_job, "open", lambda path, mode: io.BufferedReader(GrowingFile(path, "a+")), raising=False)
     monkeypatch.setattr(rank_job, "Job", Mock())
-    job = rank_job.RankJob(pytestconfig, 1, [], RunRequest(Required([]), [], [], set(), is_part=False))
+    job = rank_job.RankJob(pytestconfig, 1, [], RunRequest(Files([]), Files([]), [], [], set(), is_part=False))
     while unwritten.tell() < len(unwritten.getvalue()):
         job.read()
     job.read()
@@ -216,14 +225,16 @@ def test_events_arrive_whole_when_their_file_grows_during_a_read(pytestconfig, m
     assert [*job.unread[0]] == events
 
 
-def test_stacks_are_shown_by_rank_without_pytests_frames_and_idle_threads(tmp_path):
+def test_stacks_are_shown_by_rank_without_pytests_frames_and_the_threads_of_libraries(tmp_path):
     def thread(name, *files):
         return "".join([f"Thread {name}:\n", *(f'  File "{file}", line 1 in f\n' for file in files)])
 
     pytests = ["/a/pluggy/b.py", "/a/_pytest/b.py", "/a/pytest/__main__.py", "<frozen runpy>", rank_main.__file__]
-    idle, busy = thread("idle", "/a/threading.py"), thread("busy", "/my/testing/rank_main.py", "/a/threading.py")
-    (tmp_path / "stacks-10").write_text(thread("ten", "/test_it.py"))
-    (tmp_path / "stacks-2").write_text("\n".join([idle, busy, thread("main", "/test_it.py", *pytests)]))
+    idle = thread("idle", threading.__file__)
+    watchdog = thread("watchdog", selectors.__file__, hpcdl.__file__, threading.__file__)
+    busy = thread("busy", "/my/testing/rank_main.py", threading.__file__)
+    (tmp_path / "stacks-10").write_text(thread("ten", hpcdl.__file__, *pytests))
+    (tmp_path / "stacks-2").write_text("\n".join([idle, watchdog, busy, thread("main", "/test_it.py", *pytests)]))
     (tmp_path / "stacks-0").touch()
-    expected = f"Rank 2 was here:\n{busy}\n{thread('main', '/test_it.py')}\n"
-    assert all_stacks(tmp_path) == f"{expected}Rank 10 was here:\n{thread('ten', '/test_it.py')}\n"
+    expected = f"Rank 2 was here:\n{thread('main', '/test_it.py')}\n{busy}\n"
+    assert all_stacks(tmp_path) == f"{expected}Rank 10 was here:\n{thread('ten', hpcdl.__file__)}\n"

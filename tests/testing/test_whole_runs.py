@@ -36,6 +36,7 @@ from mpi4py import MPI
 if MPI.COMM_WORLD.size < 2:
     pytest.skip("needs two", allow_module_level=True)
 def test_ordinary(): pass
+@pytest.mark.ranks(2)
 class TestInside:
     def test_two(self, comm): assert comm.size == 2
 """
@@ -286,6 +287,21 @@ if MPI.COMM_WORLD.size > 1:
     write(tmp_path, test_it=tests)
     done = run(tmp_path)
     assert (done.status, done.verdicts) == (1, {"test_a[np1]": "passed", "test_b[np2]": "failed"}), done.output
+
+
+@pytest.mark.exhaustive
+def test_a_pytestmark_names_the_number_on_which_a_file_does_not_skip_itself(tmp_path):
+    tests = """
+import pytest
+from mpi4py import MPI
+pytestmark = pytest.mark.ranks(3)
+if MPI.COMM_WORLD.size != 3:
+    pytest.skip("needs three", allow_module_level=True)
+def test_it(): assert False
+"""
+    write(tmp_path, test_it=tests)
+    done = run(tmp_path)
+    assert (done.status, done.verdicts) == (1, {"test_it[np3]": "failed"}), done.output
 
 
 def test_under_mpiexec_last_failed_needs_no_shared_cache(tmp_path):

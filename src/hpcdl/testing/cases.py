@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import pytest
 
-from hpcdl.testing.sets import Column, columns_of_sets
 from hpcdl_plugins import pytest_private as private
 from hpcdl_plugins.pytest_marks import parameters_of, ranks_of
 
@@ -24,13 +23,8 @@ Key = tuple[Function, int]
 """A case's function, and its position among the function's cases for one number of ranks. Ids may be random."""
 KEY = pytest.StashKey[Key]()
 """On the starter's tests, and on stand-ins."""
-
-
-class Label(NamedTuple):
-    """A parameter's value or a part of an id, as far as processes can compare it."""
-
-    text: str
-    hash: int
+Column = str | int
+"""The name of a parameter, or the index of a part of the ids."""
 
 
 class Case(NamedTuple):
@@ -41,11 +35,10 @@ class Case(NamedTuple):
     ids: tuple[str, ...]
     size: int
     """Its number of ranks."""
-    labels: dict[Column, Label]
+    labels: dict[Column, str]
+    """Its values and the parts of its id, as far as processes can compare them."""
     rank: int | None
     """The rank that has collected it; None for the starter."""
-    sets: frozenset[Column] = frozenset()
-    """The columns in which its function's cases have the order of a set."""
     line: int = 0
     fixtures: tuple[str, ...] = ()
     marks: tuple[tuple[str, bytes | None], ...] = ()
@@ -56,18 +49,17 @@ class Case(NamedTuple):
     @property
     def identity(self) -> tuple[str, ...]:
         """What is equal for the same case in two processes."""
-        return *self.function, self.name, *(label.text for label in self.labels.values())
+        return *self.function, self.name, *self.labels.values()
 
 
 def describe(items: Sequence[pytest.Item], rank: int | None) -> list[Case]:
     """Return what another process needs to pair its own cases with these, which are those of one function."""
-    sets = columns_of_sets(items)
     cases = []
     for item in items:
         ids = private.parameter_ids(item)
-        labels: dict[Column, Label] = {name: _label(value) for name, value in parameters_of(item).items()}
-        labels |= {index: Label(part, hash(part)) for index, part in enumerate(ids)}
-        cases.append(Case(function_of(item), item.name, ids, ranks_of(item), labels, rank, sets))
+        labels: dict[Column, str] = {name: _label(value) for name, value in parameters_of(item).items()}
+        labels |= dict(enumerate(ids))
+        cases.append(Case(function_of(item), item.name, ids, ranks_of(item), labels, rank))
     return cases
 
 
@@ -106,13 +98,13 @@ def pickled(value: object) -> bytes | None:
     return None
 
 
-def _label(value: object) -> Label:
+def _label(value: object) -> str:
     """A value without a hash, such as an array, gets an empty label."""
     with suppress(Exception):  # a mock or a proxy may raise anything
         frozen = _frozen(value)
-        value_hash = hash(frozen)
-        return Label(_text(frozen), value_hash)
-    return Label("", 0)
+        hash(frozen)
+        return _text(frozen)
+    return ""
 
 
 def _frozen(value: object) -> object:

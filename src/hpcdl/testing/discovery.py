@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from hpcdl.testing.cases import KEY, Case, Function, by_function, describe, function_of
-from hpcdl.testing.events import replay
 from hpcdl.testing.job import Death, RankJob
 from hpcdl.testing.merge import Event, merge
-from hpcdl.testing.requirements import require_launcher
-from hpcdl.testing.selection import Cases, Listing, ListRequest, Required, RunRequest
-from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected, options_allow, sizes_in_source
+from hpcdl.testing.requirements import counts, require_launcher
+from hpcdl.testing.selection import Cases, Files, Listing, ListRequest, RunRequest
+from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected, options_allow
 from hpcdl.testing.stand_ins import ItemFactory, give_empty_module
 from hpcdl_plugins import pytest_private as private
-from hpcdl_plugins.pytest_marks import HIDDEN, ranks_of
+from hpcdl_plugins.pytest_marks import ranks_mark, ranks_of
+from hpcdl_plugins.pytest_signs import has_loaded_mpi
 
 
 class Discovery:
@@ -30,9 +31,11 @@ class Discovery:
         self.all_arguments = [Argument(*each) for each in private.resolved_arguments(config)]
         self.factory = ItemFactory()
         self.arguments: dict[str, list[Argument]] = {}
-        """By path, the files that have or mention tests on ranks, with the arguments that concern each."""
-        self.sources: dict[str, Sequence[pytest.Module]] = {}
-        """For each file that mentions such tests, itself or the modules from which it may import them."""
+        """By path, the files that have tests on ranks or name the mark, with the arguments that concern each."""
+        self.module_sizes: dict[str, set[int]] = {}
+        """For each file that names the mark, the numbers in its `pytestmark`."""
+        self.ignored: dict[str, Path] = {}
+        """For each such file that a conftest.py ignores here, the folder in which the ranks look for it."""
         self.local_items: dict[str, dict[tuple[Function, int, int], pytest.Item]] = defaultdict(dict)
         """By path, and then by function, number of ranks and position."""
         self.unimported: dict[str, pytest.CollectReport] = {}
@@ -42,6 +45,8 @@ class Discovery:
         self.files_with_missing_names: set[str] = set()
         self.cases_by_file: dict[tuple[str, int], list[Cases]] = {}
         """By file and number of ranks, the cases of each rank."""
+        self.failures: list[Event] = []
+        """The errors and exits of the listing jobs, until the starter reports them."""
         self.reported_errors: set[str] = set()
         self.failed_last: set[pytest.Item | pytest.Collector] = set()
         """The files and classes that could not be collected in the last run: `--lf` runs the tests directly in them."""
@@ -49,23 +54,25 @@ class Discovery:
     # While this process collects
 
     def note_file(
-        self, file: pytest.Module, report: pytest.CollectReport, sources: Sequence[pytest.Module]
+        self, file: pytest.Module, report: pytest.CollectReport, marks: Sequence[pytest.Mark]
     ) -> pytest.CollectReport:
-        """Note a file that mentions tests on ranks. Return its report, or an empty one in place of an error or skip."""
+        """Note a file that names the mark. Return its report, or an empty one in place of an error or skip."""
         if not self.asks_ranks or (report.passed and not private.is_imported(file)):
             return report
         path = self._note_path(file.path)
-        self.sources[path] = sources
+        self.module_sizes[path] = set()
+        with suppress(pytest.UsageError):  # its tests report that, here or on the ranks
+            self.module_sizes[path] = {size for mark in marks for size in counts(self.config, mark)}
         if report.passed:
             return report
         self.unimported[path] = report
         give_empty_module(file)
         return pytest.CollectReport(report.nodeid, "passed", None, [])
 
-    def note_ignored(self, file: pytest.Module) -> None:
-        """Note a file that mentions tests on ranks, and that a conftest.py ignores here."""
-        if self.asks_ranks:
-            self.sources[self._note_path(file.path)] = [file]
+    def note_ignored(self, path: Path, folder: Path) -> None:
+        """Note a file that names the mark, and that a conftest.py ignores here, somewhere below this folder."""
+        if self.asks_ranks and arguments_for(path, self.all_arguments):
+            self.ignored[self._note_path(path)] = folder
 
     def note_nodes(self, nodes: Sequence[pytest.Item | pytest.Collector]) -> None:
         """Note a collector and its contents, before the arguments or `--lf` leave any out."""
@@ -76,13 +83,13 @@ class Discovery:
         self.factory.register(nodes)
         if private.has_failed_last(nodes[0]):
             self.failed_last.add(nodes[0])
-        counts = Counter[tuple[Function, int]]()
+        seen = Counter[tuple[Function, int]]()
         for item in items:
             function = function_of(item)
             size = ranks_of(item)
-            item.stash[KEY] = function, counts[function, size]
-            self.local_items[path][function, size, counts[function, size]] = item
-            counts[function, size] += 1
+            item.stash[KEY] = function, seen[function, size]
+            self.local_items[path][function, size, seen[function, size]] = item
+            seen[function, size] += 1
 
     def _note_path(self, path: Path) -> str:
         if str(path) not in self.arguments:
@@ -110,24 +117,23 @@ class Discovery:
         deaths = {}
         asked: set[tuple[str, int]] = set()
         wanted = set() if shows_fixtures(self.config) else {*self._wanted_sizes()}
+        has_ordinary_tests = not only_lists(self.config) and not all(map(ranks_of, items))
         while pending := wanted - asked:
             size = min(size for _, size in pending)
             paths = [path for path in self.arguments if (path, size) in pending]
             asked |= {(path, size) for path in paths}
-            answer = self._request_listings(session, size, paths)
+            answer = self._request_listings(size, paths, cleans_up=not has_ordinary_tests)
             if isinstance(answer, Death):
                 deaths[size] = answer
                 continue
             # A new test may name another number, or lie in a file that has none here.
             found = {(path, each) for listing in answer for path, each in listing.sizes}
-            for path, _ in sorted(found):
-                self._note_path(Path(path))
             paths += sorted(path for path, each in found - asked if each == size)
             self._note_listings(answer, paths)
             asked |= {(path, size) for path in paths}
             wanted |= found
         self._replace_items(session, items)
-        if not deaths and not session.testsfailed:
+        if not deaths and not self.failures and not session.testsfailed:
             self._refuse_missing_names(items)
         return deaths
 
@@ -140,13 +146,23 @@ class Discovery:
             names = {function_of(item)[1:] for item in items}
             others = [each for each in arguments if tuple(name.partition("[")[0] for name in each.names) not in names]
             sizes |= {each.size for each in others if each.size and options_allow(self.config, each.size, ["ranks"])}
-            if path in self.sources and not all(each.size for each in others):
-                for file in self.sources[path]:
-                    sizes |= sizes_in_source(file, items)
+            if not all(each.size for each in others):
+                marks = ["ranks"] if path in self.module_sizes or path in self.ignored else []
+                sizes |= {size for size in self._unseen_sizes(path) if options_allow(self.config, size, marks)}
             yield from ((path, size) for size in sizes)
 
-    def _request_listings(self, session: pytest.Session, size: int, paths: Sequence[str]) -> list[Listing] | Death:
-        """Let a job collect all files. Report the errors of these, and of those that are hidden from this process."""
+    def _unseen_sizes(self, path: str) -> set[int]:
+        """Return the numbers of ranks on which to look for the tests of a file that this process does not see."""
+        items = self.local_items[path].values()
+        if any(item.get_closest_marker("ranks") and not ranks_mark(item) for item in items):
+            return set()  # the mark is another plugin's
+        if path in self.ignored and not has_loaded_mpi():
+            return set()  # it is ignored for another reason than the number of ranks
+        sizes = {*self.module_sizes.get(path, ()), *counts(self.config, None)}
+        return sizes - {*map(ranks_of, items)}
+
+    def _request_listings(self, size: int, paths: Sequence[str], *, cleans_up: bool) -> list[Listing] | Death:
+        """Let a job collect the files that have tests on ranks. `paths` are those that may have some on this number."""
         try:
             require_launcher()
         except pytest.UsageError as error:
@@ -155,31 +171,35 @@ class Discovery:
             raise
         groups = by_function(item for path in paths for item in self.local_items[path].values())
         known_cases = {case.identity for group in groups.values() for case in describe(group, None)}
-        hidden = {path for path in self.config.stash.get(HIDDEN, ()) if str(path) not in self.arguments}
-        request = ListRequest(Required([*paths, *hidden]), paths, self.all_arguments, known_cases)
-        job = RankJob(self.config, size, self._roots(), request)
+        required = Files(path for path in {*paths, *self.ignored} if self._may_be_for(path, size))
+        request = ListRequest(Files(self.arguments), required, paths, self.all_arguments, known_cases)
+        job = RankJob(self.config, size, self._roots(), request, cleans_up=cleans_up)
         try:
             ranks, is_complete = job.next_step(list)
             events = [(kind, data) for kind, data in merge(ranks) if kind in ("report", "exit")]
-            if ending := replay(session, None, self.without_reported(events)):
-                raise ending
-            if not is_complete:
+            self.failures += self.without_reported(events)
+            if not is_complete or any(kind == "exit" for kind, _ in events):
                 return job.death(ranks)
             job.wait()
             return job.listings()
         finally:
             job.end()
 
+    def _may_be_for(self, path: str, size: int) -> bool:
+        """Return whether a file has tests on this number of ranks here, or has none on any number."""
+        sizes = {*map(ranks_of, self.local_items[path].values()), *self.module_sizes.get(path, ())} - {0}
+        return not sizes or size in sizes
+
     def _roots(self) -> list[str]:
-        """Return the arguments with which a job collects all files. Its conftest files decide what it ignores."""
-        arguments = sorted(self.all_arguments, key=lambda each: not each.names)  # pytest imports those with names first
-        return [str(argument.path) for argument in arguments]
+        """Return the arguments for all files with tests on ranks. pytest would not ignore a file that they name."""
+        return [str(self.ignored.get(path, path)) for path in self.arguments]
 
     def without_reported(self, events: Iterable[Event]) -> Iterator[Event]:
         """Yield the events of a job's collection, but for the errors of files that an earlier job has reported."""
         for kind, data in events:
             if kind == "report":
-                if data["nodeid"] in self.reported_errors:
+                # The report of a job's death is for a test, and names none.
+                if "nodeid" not in data or data["nodeid"] in self.reported_errors:
                     continue
                 self.reported_errors.add(data["nodeid"])
             yield kind, data
@@ -277,8 +297,8 @@ class Discovery:
             if listed or not all(argument.names for argument in self.arguments[path]):
                 whole_files.add(path)
         keys = [item.stash[KEY] for item in items]
-        is_part = self.asks_ranks and not self.needs_all_files and {*paths} != {*self._roots()}
-        request = RunRequest(Required(paths), keys, ranks, whole_files, is_part)
+        is_part = self.asks_ranks and not self.needs_all_files and {*paths} != {*self.arguments}
+        request = RunRequest(Files(self.arguments), Files(paths), keys, ranks, whole_files, is_part)
         return self._roots() if self.needs_all_files else paths, request
 
     def _local_cases(self, path: str, size: int) -> Cases:

@@ -20,11 +20,11 @@ import pytest
 
 from hpcdl.testing import rank_main
 from hpcdl.testing.launch import Job
-from hpcdl.testing.merge import Event
+from hpcdl.testing.merge import Event, name_ranks
 from hpcdl.testing.options import command_line, python_arguments, write_options
 from hpcdl.testing.requirements import all_stacks
 from hpcdl.testing.selection import Listing, ListRequest, RunRequest
-from hpcdl_plugins.pytest_clean_up import LISTS
+from hpcdl_plugins.pytest_clean_up import NO_CLEAN_UP
 from hpcdl_plugins.pytest_marks import FOLDER
 
 START_LIMIT_S = 180  # longer than the ranks' limit, so that they can dump their stacks first
@@ -47,9 +47,11 @@ class RankJob:
         size: int,
         files: Iterable[str],
         request: ListRequest | RunRequest,
+        *,
+        cleans_up: bool = True,
         **options: int,
     ) -> None:
-        """Start the ranks on these files. `options` override those of pytest."""
+        """Start the ranks on these files. `cleans_up` runs the project's clean-up; `options` override pytest's."""
         self.size = size
         self.is_uncaptured = config.option.capture == "no" and isinstance(request, RunRequest)
         # In pytest's cache folder, since ranks on other hosts see the project but not this host's /tmp.
@@ -57,16 +59,16 @@ class RankJob:
         self.folder = Path(tempfile.mkdtemp(dir=parent, prefix="start-"))
         (self.folder / "request").write_bytes(pickle.dumps(request))
         write_options(config, self.folder, size, **options)
-        if isinstance(request, ListRequest):
-            (self.folder / LISTS).touch()
+        if not cleans_up:
+            (self.folder / NO_CLEAN_UP).touch()
         self.unread: list[deque[Event]] = [deque() for _ in range(size)]
         self.offsets, self.status = [0] * size, ""
         self.has_begun_a_test = self.has_failure = False
         # Users may set MPI4PY_RC_INITIALIZE=0 to keep a login node from starting MPI. The ranks must start it.
         env = {name: "1" for name in ["MPI4PY_RC_INITIALIZE"] if name in os.environ}
-        # One seed gives a set the same order on all ranks and in each listing. In running tests it would hide bugs.
-        if isinstance(request, ListRequest) and not os.environ.get("PYTHONHASHSEED", "").isdecimal():
-            env["PYTHONHASHSEED"] = "0"
+        # One seed gives a set of strings the same order on all ranks, in all jobs, and in all shards.
+        if not os.environ.get("PYTHONHASHSEED", "").isdecimal():
+            env["PYTHONHASHSEED"] = "1"
         with open(self.folder / "output", "wb") as file:
             output = None if self.is_uncaptured else file
             self.job = Job(
@@ -128,8 +130,13 @@ class RankJob:
 
     def death(self, ranks: list[list[Event]]) -> Death:
         """Describe the end of a job that has not finished its collection, given the events of that step."""
-        reasons = [data for events in ranks for kind, data in events if kind == "lost"]
-        return Death("\n".join([*reasons, self.describe_end("before this test began")]), self.output())
+        reasons = [data for events in ranks for kind, data in events if kind in ("note", "lost")]
+        files = [dict(events).get("importing") for events in ranks]
+        for file in dict.fromkeys(filter(None, files)):
+            numbers = [rank for rank, each in enumerate(files) if each == file]
+            reasons.insert(0, f"{name_ranks(numbers)} did not finish collecting {file}.")
+        output = "\n".join([*reasons, self.output()])
+        return Death("\n".join([*reasons, self.describe_end("before this test began")]), output)
 
     def ask_to_stop(self, *, at_once: bool) -> None:
         """Let the ranks tear down and exit: after their test, or in it as by Ctrl-C."""

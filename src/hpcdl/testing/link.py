@@ -39,6 +39,9 @@ class Link:
         """On rank 0, what each rank has sent since `take_events`."""
         self.news: set[str] = set()
         """What rank 0 has announced since the last meeting."""
+        self.states: dict[int, Any] = {}
+        """By rank, what each has published since the last meeting."""
+        self.meetings = 0
         self.gone: int | None = None
         """A rank whose connection has closed."""
         self._arrived: dict[int, Any] = {}
@@ -114,6 +117,14 @@ class Link:
             self.news.add(word)
             self._send("news", word)
 
+    def publish(self, meeting: int, rank: int, state: object) -> None:
+        """Set a rank's entry in the `states` of all ranks, unless that meeting is over."""
+        with self.lock:
+            if meeting == self.meetings and self.states.get(rank) != state:
+                self.states[rank] = state
+                if rank == self.rank or not self.rank:
+                    self._send("state", (meeting, rank, state))
+
     def receive(self) -> None:
         """Read all that has arrived. Any thread may call it."""
         with self.lock:
@@ -134,6 +145,8 @@ class Link:
             self.events[rank].append(value)
         elif kind == "news":
             self.news.add(value)
+        elif kind == "state":
+            self.publish(*value)
         elif kind == "closed":
             self.gone = rank
         else:
@@ -154,6 +167,9 @@ class Link:
         values = [self._arrived.pop(rank) for rank in sorted(self._arrived)]
         answer: Answer = values[0] if self.rank else decide([value, *values])
         self.news.clear()
+        with self.lock:
+            self.meetings += 1
+            self.states.clear()
         if not self.rank:
             self._send("meeting", answer)
         while self._mailbox and self._mailbox.sends:  # a long answer moves only while this rank calls MPI

@@ -36,6 +36,7 @@ def merge(ranks: Sequence[Sequence[Event]], problem: str = "") -> list[Event]:
             rank_notes = [data for kind, data in events if kind == "note"]
             notes += rank_notes[-1:]
         problem = "\n".join(filter(None, dict.fromkeys([*data_by_kind["lost"], *notes, problem])))
+        problem = _progress(data_by_kind["report"], len(ranks)) + problem
     if len({begin["index"] for begin in data_by_kind["begin"]}) > 1:
         problem += "The ranks ran different tests:\n"
         problem += "".join(f"  rank {begin['rank']}: {begin['nodeid']}\n" for begin in data_by_kind["begin"])
@@ -55,6 +56,22 @@ def severity(report: Report) -> int:
     if "wasxfail" in report:
         return XPASSED if report["outcome"] == "passed" else XFAILED
     return PASSED if report["outcome"] == "passed" else SKIPPED
+
+
+def name_ranks(ranks: Sequence[int]) -> str:
+    """Return a subject for a sentence: "Rank 1", or "Ranks 0, 2"."""
+    return f"Rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+
+
+def _progress(reports: list[Report], size: int) -> str:
+    """Say which ranks have left a test that others are still in."""
+    last_phases = {each["rank"]: each["when"] for each in reports if "subtest" not in each}
+    text = ""
+    for phase, words in ("teardown", "finished the test"), ("call", "went on to the teardown"):
+        ranks = [rank for rank, last_phase in last_phases.items() if last_phase == phase]
+        if 0 < len(ranks) < size:
+            text += f"{name_ranks(ranks)} {words}.\n"
+    return text
 
 
 def _phases(reports: list[Report], size: int, problem: str) -> list[Report]:

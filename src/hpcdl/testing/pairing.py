@@ -1,9 +1,7 @@
 """Decide which of a function's cases run together on the ranks.
 
-As under plain mpiexec, the first cases of all ranks run together, then the second, and so on. The exception is a set,
-whose order follows its members' hashes, and so differs between processes if these do. A list that is made from a set
-which no longer exists looks like one that is ordered by rank, so both are refused. A listing job avoids that for
-strings, by one seed.
+As under plain mpiexec, the first cases of all ranks run together, then the second, and so on. Ranks that have the same
+values in different orders would mix up their cases, so those fail.
 """
 
 from __future__ import annotations
@@ -11,73 +9,48 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 
-from hpcdl.testing.cases import Case
-from hpcdl.testing.sets import Column
+from hpcdl.testing.cases import Case, Column
 
 
-class AmbiguousOrderError(Exception):
-    """The cases are in another order in each process, and the reason is unknown."""
+def order_problem(local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> str:
+    """Say what this rank has in another order than another rank. Return an empty string if there is nothing."""
+    if not (columns := _reordered_columns(local_cases, remote_cases)):
+        return ""
+    subject = f"values of {columns[0]}" if isinstance(columns[0], str) else "ids"
+    return (
+        f"the {subject} are in another order than on rank {remote_cases[0].rank}: sort them, as by sorted(values, "
+        "key=str). If the order is to depend on the rank, choose by rank inside the test."
+    )
 
 
-def pair(local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> list[int | None]:
-    """Return for each of another process's cases the index of this process's counterpart, or None if it has none.
+def pair(local_cases: Sequence[Case], listed_cases: Sequence[Case]) -> list[int | None]:
+    """Return for each listed case the index of this rank's counterpart, or None if it has none.
 
-    Raise AmbiguousOrderError if a column may have the order of a set, and no such set is known.
+    The list may come from the starter or an earlier job, whose order need not be that of these ranks.
     """
-    if len(local_cases) < len(remote_cases):
-        indices = _match((case.name for case in local_cases), (case.name for case in remote_cases))
+    if len(local_cases) < len(listed_cases):
+        indices = _match((case.name for case in local_cases), (case.name for case in listed_cases))
     else:
-        columns = [column for column in remote_cases[0].labels if _is_reordered(column, local_cases, remote_cases)]
-        # One rank has the same cases in the job that has listed them and in one that runs them.
-        if local_cases[0].rank != remote_cases[0].rank:
-            columns = _ordered_by_sets(columns, local_cases, remote_cases)
+        columns = _reordered_columns(local_cases, listed_cases)
         indices = _match(
-            (_texts(case, columns) for case in local_cases), (_texts(case, columns) for case in remote_cases)
+            (_labels(case, columns) for case in local_cases), (_labels(case, columns) for case in listed_cases)
         )
-    return indices or [index if index < len(local_cases) else None for index in range(len(remote_cases))]
+    return indices or [index if index < len(local_cases) else None for index in range(len(listed_cases))]
 
 
-def _ordered_by_sets(
-    columns: Sequence[Column], local_cases: Sequence[Case], remote_cases: Sequence[Case]
-) -> list[Column]:
-    """Return those of the reordered columns that follow a set. The others must be ordered by rank, or are refused.
-
-    Where the hashes are equal, a set would have one order in both processes.
-    """
-
-    def has_other_hashes(column: Column) -> bool:
-        return _hashes(local_cases, column) != _hashes(remote_cases, column)
-
-    sets = local_cases[0].sets & remote_cases[0].sets
-    if not any(has_other_hashes(column) for column in sets if isinstance(column, str)):
-        sets = frozenset()
-    names = [column for column in columns if isinstance(column, str)]
-    for column in names or columns:  # the ids count only if no parameter explains them
-        if column not in sets and has_other_hashes(column):
-            subject = f"values of {column}" if names else "ids"
-            raise AmbiguousOrderError(
-                f"the {subject} are in another order than in another process, so it is unknown which cases belong "
-                "together. If they come from a set, sort them. If they are ordered by rank, choose by rank inside the "
-                "test. For strings, PYTHONHASHSEED=0 settles both."
-            )
-    return [column for column in columns if column in sets]
+def _reordered_columns(local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> list[Column]:
+    """Return the columns that have the same labels in another order, the parameters first."""
+    columns = []
+    for column in remote_cases[0].labels if remote_cases else ():
+        local_labels = [case.labels.get(column) for case in local_cases]
+        remote_labels = [case.labels.get(column) for case in remote_cases]
+        if local_labels != remote_labels and Counter(local_labels) == Counter(remote_labels):
+            columns.append(column)
+    return columns
 
 
-def _is_reordered(column: Column, local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> bool:
-    """Return whether a column has the same values in another order."""
-    if not all(column in case.labels for case in (*local_cases, *remote_cases)):
-        return False
-    local_texts = [case.labels[column].text for case in local_cases]
-    remote_texts = [case.labels[column].text for case in remote_cases]
-    return local_texts != remote_texts and sorted(local_texts) == sorted(remote_texts)
-
-
-def _hashes(cases: Sequence[Case], column: Column) -> set[int]:
-    return {case.labels[column].hash for case in cases}
-
-
-def _texts(case: Case, columns: Sequence[Column]) -> tuple[str, ...]:
-    return tuple(case.labels[column].text for column in columns)
+def _labels(case: Case, columns: Sequence[Column]) -> tuple[str | None, ...]:
+    return tuple(map(case.labels.get, columns))
 
 
 def _match(local_values: Iterable[Hashable], remote_values: Iterable[Hashable]) -> list[int | None]:

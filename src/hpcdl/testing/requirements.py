@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,9 +14,11 @@ from hpcdl.testing.launch import mpiexec
 from hpcdl_plugins import pytest_private as private
 
 PYTESTS: tuple[str, ...] = ("/pluggy/", "/_pytest/", "/pytest/__main__.py", "<frozen runpy>")
-PYTESTS += tuple(f"/hpcdl/testing/{name}.py" for name in ("rank", "rank_main", "sender", "watch"))
+PYTESTS += tuple(f"/hpcdl/testing/{name}.py" for name in ("rank", "rank_main", "sender", "watch", "leftovers"))
 PYTESTS += ("/hpcdl_plugins/pytest_private.py",)
 """Thirty frames under every test."""
+HPCDL = str(Path(__file__).parents[1]) + os.sep
+STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 DEFAULT_LIMIT_S = 60
 NO_LIMIT_S = 30 * 24 * 3600.0
 
@@ -88,11 +92,17 @@ def all_stacks(folder: Path) -> str:
 
 
 def own_frames(stacks: str) -> str:
-    """Stacks without pytest's own frames, and without threads that only wait."""
+    """Stacks without pytest's own frames, and without the side threads that run none of the user's code."""
     threads = []
     for thread in stacks.split("\n\n"):
         lines = [line for line in thread.splitlines() if not any(part in line for part in PYTESTS)]
-        frames = [line for line in lines if line.startswith("  File")]
-        if not all("/threading.py" in frame for frame in frames):
-            threads.append("\n".join(lines).strip("\n") + "\n")
+        files = re.findall(r'(?m)^  File "(.*)", line', "\n".join(lines))
+        is_main = "<frozen runpy>" in thread
+        if any(map(is_users, files)) or (is_main and files):
+            threads.insert(0 if is_main else len(threads), "\n".join(lines).strip("\n") + "\n")
     return "\n".join(threads)
+
+
+def is_users(file: str) -> bool:
+    """Return whether a file belongs neither to hpcdl nor to the standard library, below which packages may lie."""
+    return not file.startswith(HPCDL) and (not file.startswith(STANDARD_LIBRARY) or "-packages" in file)

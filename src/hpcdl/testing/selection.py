@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pytest
 
 from hpcdl.testing.cases import Case, Function, Key, by_function, describe, with_details
-from hpcdl.testing.pairing import AmbiguousOrderError, pair
+from hpcdl.testing.pairing import order_problem, pair
 from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
 from hpcdl_plugins.pytest_marks import ranks_of
@@ -21,22 +21,25 @@ if TYPE_CHECKING:
 Cases = dict[Function, list[Case]]
 
 
-class Required:
-    """The files and folders that a job must be able to collect. Others may be for one process, or for other ranks."""
+class Files:
+    """Some files, and the folders that lead to them."""
 
     def __init__(self, paths: Iterable[str | Path]) -> None:
         self._paths = {*map(Path, paths)}
         self._folders = {folder for path in self._paths for folder in path.parents}
 
     def __contains__(self, path: Path) -> bool:
-        """Return whether a file or a folder is one of them, contains one, or lies in one."""
-        return path in self._folders or not self._paths.isdisjoint([path, *path.parents])
+        """Return whether a path is one of the files, or a folder above one."""
+        return path in self._paths or path in self._folders
 
 
 class ListRequest(NamedTuple):
     """A starter's request to collect tests, and to run none."""
 
-    required: Required
+    allowed: Files
+    """What the job may import: the files that have tests on ranks."""
+    required: Files
+    """What it must be able to import. The other files may be for other numbers of ranks."""
     paths: Sequence[str]
     """The files of which it also wants the ordinary cases."""
     arguments: Sequence[Argument]
@@ -47,7 +50,8 @@ class ListRequest(NamedTuple):
 class RunRequest(NamedTuple):
     """A starter's request to run tests."""
 
-    required: Required
+    allowed: Files
+    required: Files
     keys: Sequence[Key]
     cases: Sequence[Cases]
     """For each rank, the cases that the starter knows in these tests' files, selected or not."""
@@ -73,13 +77,12 @@ def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, n
     paths = {*request.paths}
     ordinary = [item for item in items if not ranks_of(item) and str(item.path) in paths]
     groups = by_function([*ordinary, *(item for item in items if ranks_of(item) == link.size)])
-    cases = _cases_of_all_ranks(link, groups)
-    own_cases = {
-        item: case for group in groups.values() for item, case in zip(group, describe(group, link.rank), strict=True)
-    }
-    for (function, position), item in _counterparts(groups, cases, link.rank, notes).items():
-        if isinstance(item, pytest.Item):
-            cases[function][position] = with_details(own_cases[item], item, request.known_cases)
+    mine = {function: describe(group, link.rank) for function, group in groups.items()}
+    cases = {function: [*group] for function, group in _longest(link, mine).items()}
+    for function, group in groups.items():
+        for position, index in enumerate(pair(mine[function], cases[function])):
+            if index is not None:
+                cases[function][position] = with_details(mine[function][index], group[index], request.known_cases)
     arguments = {path: arguments_for(path, request.arguments) for path in {item.path for item in items}}
     wanted = [item for item in items if ranks_of(item) and may_be_selected(item, arguments[item.path])]
     empty_files = paths - {*map(str, arguments)}
@@ -98,8 +101,18 @@ def agree(
     `notes` has the report of each file or folder that this rank could not collect.
     """
     groups = by_function(item for item in items if not request or ranks_of(item) == link.size)
-    cases = request.cases[link.rank] if request else _cases_of_all_ranks(link, groups)
-    counterparts = _counterparts(groups, cases, link.rank, notes)
+    mine = {function: describe(group, link.rank) for function, group in groups.items()}
+    longest = _longest(link, mine)
+    cases = request.cases[link.rank] if request else longest
+    counterparts: dict[Key, pytest.Item | str] = {}  # this rank's item for each case, or the reason why it has none
+    for function, listed in cases.items():
+        own_cases = mine.get(function, [])
+        disorder = order_problem(own_cases, longest.get(function, []))
+        for position, index in enumerate(pair(own_cases, listed)):
+            if disorder or index is None:
+                counterparts[function, position] = disorder or _explain_lack(function, groups, cases, notes)
+            else:
+                counterparts[function, position] = groups[function][index]
     if request:
         counterparts = {key: counterparts[key] for key in request.keys}
     pool = {key: item for key, item in counterparts.items() if isinstance(item, pytest.Item)}
@@ -148,7 +161,7 @@ def differs_from_listing(items: Sequence[pytest.Item], request: RunRequest, rank
     def summary(groups: Iterable[list[Case]]) -> Counter[object]:
         counts = Counter[object]()
         for case in (case for group in groups for case in group if (case.size, case.rank) == (size, rank)):
-            values = [label.text for column, label in case.labels.items() if isinstance(column, str)]
+            values = [label for column, label in case.labels.items() if isinstance(column, str)]
             counts[case.function, case.name] += 1
             counts[case.function, tuple(values)] += 1
         return counts
@@ -169,33 +182,14 @@ def without_repeats(items: Iterable[pytest.Item]) -> list[pytest.Item]:
     return [*unique_items]
 
 
-def _cases_of_all_ranks(link: Link, groups: Mapping[Function, Sequence[pytest.Item]]) -> Cases:
+def _longest(link: Link, mine: Cases) -> Cases:
     """Return each function's cases on the first rank that has the most (collective)."""
 
     def longest(ranks: list[Cases]) -> Cases:
         functions = dict.fromkeys(function for cases in ranks for function in cases)
         return {function: max((cases.get(function, []) for cases in ranks), key=len) for function in functions}
 
-    mine = {function: describe(group, link.rank) for function, group in groups.items()}
     return link.decide_on_root(mine, longest)
-
-
-def _counterparts(
-    groups: Mapping[Function, Sequence[pytest.Item]], cases: Cases, rank: int, notes: Mapping[str, Any]
-) -> dict[Key, pytest.Item | str]:
-    """Return this rank's item for each case, or the reason why it has none."""
-    counterparts: dict[Key, pytest.Item | str] = {}
-    for function, theirs in cases.items():
-        group = groups.get(function, ())
-        try:
-            indices = pair(describe(group, rank), theirs)
-            reason = _explain_lack(function, groups, cases, notes)
-        except AmbiguousOrderError as error:
-            indices = [None] * len(theirs)
-            reason = str(error)
-        for position, index in enumerate(indices):
-            counterparts[function, position] = reason if index is None else group[index]
-    return counterparts
 
 
 def _explain_lack(

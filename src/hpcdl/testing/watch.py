@@ -1,4 +1,4 @@
-"""A thread that ends a rank's waiting: at a test's time limit, and when other ranks do not follow its failure."""
+"""A thread that ends a rank's waiting: at a test's time limit, and when other ranks have failed or finished."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ from types import FrameType
 
 import pytest
 
+from hpcdl.diagnostics.record import ENDED
+from hpcdl.errors import RankEndedError
+from hpcdl.testing import absence
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe, is_communicating
-from hpcdl.testing.requirements import PYTESTS
+from hpcdl.testing.requirements import PYTESTS, is_users
 from hpcdl_plugins import pytest_private as private
 
 TICK_S = 0.25
@@ -44,7 +47,12 @@ class Watch:
         self.is_running = True
         self.stage = ""
         """"test" or "teardown" while a test runs."""
-        self.has_timed_out = False
+        self.has_interrupted = False
+        """Whether it has raised an exception in a test."""
+        self.finished_at = math.inf
+        """When this rank has finished the test, while it waits for the others."""
+        self.overdue_at = math.inf
+        self.futile: absence.FutileWait | None = None
         self.start_time, self.deadline, self.patience = now(), math.inf, math.inf
         self.seconds, self.activity, self.signals, self.has_failed = 0.0, "", 0, False
         self.pending: BaseException | None = None
@@ -62,6 +70,7 @@ class Watch:
                 if now() > self.start_time + 2 * TICK_S:  # short tests are left undisturbed
                     self.link.receive()
                     check_progress()
+                    self._check_absence()
                     if reason := self._check_limit() or self._check_others():
                         give_up(reason)
                 sleep(TICK_S)
@@ -71,6 +80,7 @@ class Watch:
     def limit(self, seconds: float, activity: str) -> None:
         """Give the activity this much time. 0 lifts the limit."""
         self.start_time, self.seconds, self.activity, self.pending, self.signals = now(), seconds, activity, None, 0
+        self.futile = None
         self.deadline = self.start_time + seconds if seconds else math.inf
         signal.setitimer(signal.ITIMER_REAL, seconds and seconds + KILL_S)
         if seconds:  # for when the thread cannot run; it comes before another rank gives up
@@ -84,6 +94,11 @@ class Watch:
         # The ranks give up one after the other, so that only the first does.
         self.patience = now() + GRACE_S + 4 * TICK_S * min(self.link.rank, 8)
 
+    def finish(self) -> None:
+        """Note that this rank has finished the test without a problem, and waits for the others."""
+        self.finished_at = now()
+        self.overdue_at = math.inf if self.folder else self.deadline + INTERRUPT_S / 2
+
     def renew_patience(self) -> None:
         """Begin that time anew, if it runs."""
         if self.patience < math.inf:
@@ -91,12 +106,34 @@ class Watch:
 
     def relax(self) -> None:
         """Note that all ranks have met."""
-        self.patience, self.has_failed = math.inf, False
+        self.patience, self.has_failed, self.finished_at = math.inf, False, math.inf
+
+    def _check_absence(self) -> None:
+        """Tell the others if this rank has finished or waits, and end a wait in hpcdl for one that has finished."""
+        link = self.link
+        meeting = link.meetings
+        if self.finished_at < self.overdue_at < now():  # if rank 0 is stuck with the GIL, there will be no report
+            self.overdue_at = math.inf
+            os.write(self.stacks, f"\nRank {link.rank} finished {self.activity}.\n".encode())
+        if now() > self.finished_at + absence.SETTLE_S:
+            link.publish(meeting, link.rank, absence.final_counts())
+        elif self.stage and link.states and not self.futile:
+            waits = absence.long_waits(now() - self.start_time)
+            link.publish(meeting, link.rank, absence.WAITING if waits else None)
+            if futile := absence.futile_wait(waits, link.states.copy(), link.size):
+                self.futile = futile
+                self.pending = RankEndedError(futile.reason)
+                if futile.channel:  # whose waits raise it, on any thread
+                    futile.channel.verdict = self.pending
+                self.has_interrupted = True
+                self.deadline = now() + 4 * TICK_S * bool(futile.channel)
 
     def _check_limit(self) -> str:
-        if self.stage == "test" and self.folder and exists(self.folder / "interrupt") and not self.has_timed_out:
+        if self.stage == "test" and self.folder and exists(self.folder / "interrupt") and not self.has_interrupted:
             self.deadline = min(self.deadline, now())
             self.pending = KeyboardInterrupt()
+        if self.futile and self.futile.operation[ENDED]:
+            self.limit(max(self.seconds, 60), self.activity)
         if now() < self.deadline:
             return ""
         faulthandler.cancel_dump_traceback_later()
@@ -105,20 +142,19 @@ class Watch:
             self.pending = self.pending or pytest.fail.Exception(f"Timeout (>{self.seconds}s) from hpcdl.")
             signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
             return ""
-        text = f"Rank {self.link.rank} of {self.link.size} is still at {self.activity} after {self.seconds:g} s:\n"
-        for ident, frame in sys._current_frames().items():
-            stack = [each for each in traceback.extract_stack(frame) if not any(p in each.filename for p in PYTESTS)]
-            if ident != _thread.get_ident() and not all("/threading.py" in each.filename for each in stack):
-                text += "".join(traceback.format_list(stack)) + "\n"
-        return text
+        rank = f"Rank {self.link.rank} of {self.link.size}"
+        if self.futile:
+            return f"{rank} is stuck, since {self.futile.reason}:\n{_stacks()}"
+        return f"{rank} is still at {self.activity} after {self.seconds:g} s:\n{_stacks()}"
 
     def _interrupt(self, _: int, frame: FrameType | None) -> None:
-        """Raise in the test. A rank that communicates is left alone: the messages of later tests would not match."""
+        """Raise in the test. A call that may yet complete is left alone: later messages would not match."""
         __tracebackhide__ = True
         is_in_phase = private.is_in_phase(frame)
         error = self.pending
-        if error and now() >= self.deadline and is_in_phase and not is_communicating(frame):
-            self.has_timed_out = True
+        may_raise = is_communicating(frame) if self.futile else not is_communicating(frame)
+        if error and now() >= self.deadline and is_in_phase and may_raise:
+            self.has_interrupted = True
             self.limit(max(self.seconds, 60), f"the teardown of {self.activity}")
             raise error
 
@@ -138,3 +174,16 @@ class Watch:
             return ""
         self.probe.signal_others(signal.SIGUSR1)
         return f"{self.activity}: not all ranks finished it.\n"
+
+
+def _stacks() -> str:
+    """Return the stack of the main thread, and of the others that run the user's code."""
+    frames = sys._current_frames()
+    main = traceback.extract_stack(frames.pop(threading.main_thread().ident or 0))
+    others = map(traceback.extract_stack, frames.values())
+    text = ""
+    for stack in main, *others:
+        shown = [each for each in stack if not any(part in each.filename for part in PYTESTS)]
+        if stack is main or any(is_users(each.filename) for each in shown):
+            text += "".join(traceback.format_list(shown)) + "\n"
+    return text

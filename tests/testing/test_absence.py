@@ -1,0 +1,87 @@
+"""A rank that has finished a test is named, and the ranks that wait for it in hpcdl raise an error."""
+
+import re
+
+import pytest
+from testing.projects import UNASKED, run, write
+
+pytestmark = pytest.mark.thorough
+HEAD = """
+import time, hpcdl, numpy, pytest
+from mpi4py import MPI
+from hpcdl.testing import absence
+absence.SETTLE_S = 0.3
+pytestmark = pytest.mark.ranks(2)
+x = numpy.ones(1)
+"""
+SKIPPED_CALLS = {
+    "later": "hpcdl.barrier(comm); comm.rank or hpcdl.allreduce(x, comm)",
+    "first": "comm.rank or hpcdl.allreduce(x, comm)",
+    "nonblocking": "hpcdl.barrier(); comm.rank or hpcdl.iallreduce(x).wait()",
+    "freed": "own = comm.Dup(); hpcdl.barrier(own); own.Free() if comm.rank else hpcdl.barrier(own)",
+    "plan": "plan = hpcdl.plan_allreduce(x, comm); plan(); comm.rank or plan()",
+}
+AFTER = "def test_after(comm): assert hpcdl.allreduce(x, comm)[0] == 2\n"
+
+
+@pytest.mark.exhaustive(but=["later-started", "first-started"])
+@pytest.mark.parametrize("ranks", [0, 2], ids=["started", "mpiexec"])
+@pytest.mark.parametrize("call", SKIPPED_CALLS)
+def test_a_call_that_a_finished_rank_has_skipped_raises_without_a_time_limit(tmp_path, call, ranks):
+    write(tmp_path, test_it=f"{HEAD}def test_it(comm): {SKIPPED_CALLS[call]}\n{AFTER}")
+    done = run(tmp_path, *UNASKED, "-o", "ranks_timeout=0", ranks=ranks)
+    assert (done.status, done.verdicts) == (1, {"test_it[np2]": "failed", "test_after[np2]": "passed"}), done.output
+    assert "RankEndedError: rank 1 has finished the test, and will not enter" in done.texts["test_it[np2]"]
+
+
+SOUND = """
+pytestmark = pytest.mark.ranks(3)
+@pytest.fixture
+def pair(comm):
+    pair = comm.Split(comm.rank // 2)
+    yield pair
+    pair.Free()
+def test_the_finished_rank_is_no_member(comm, pair):
+    for _ in range(2 * (comm.rank < 2)):  # the first call sets the communicator up
+        time.sleep(1.5 * comm.rank)
+        hpcdl.barrier(pair)
+def test_it_has_done_its_part(comm):
+    hpcdl.barrier(comm)
+    time.sleep(1.5 * (comm.rank == 1))
+    work = hpcdl.iallreduce(x, comm)
+    comm.rank == 2 or work.wait()
+@pytest.fixture
+def joins(comm):
+    hpcdl.barrier(comm)
+    yield
+    if comm.rank:
+        time.sleep(1.5)
+        hpcdl.barrier(comm)
+def test_they_join_in_their_teardown(comm, joins): comm.rank or hpcdl.barrier(comm)
+"""
+
+
+def test_ranks_that_wait_for_one_at_work_are_left_alone(tmp_path):
+    write(tmp_path, test_it=HEAD + SOUND)
+    done = run(tmp_path, *UNASKED)
+    assert done.status == 0 and [*done.verdicts.values()] == ["passed"] * 3, done.output
+
+
+@pytest.mark.exhaustive(but="buffer-started")
+@pytest.mark.parametrize("ranks", [0, 2], ids=["started", "mpiexec"])
+@pytest.mark.parametrize("call", ["Allreduce(MPI.IN_PLACE, x)", "allreduce(1)"], ids=["buffer", "holds the GIL"])
+def test_at_the_limit_the_report_begins_with_who_has_finished_and_shows_the_users_frames(tmp_path, call, ranks):
+    tests = f"""
+@pytest.fixture
+def started(comm): hpcdl.barrier(comm)
+@pytest.mark.timeout(2, func_only=True)
+def test_it(comm, started): comm.rank or comm.{call}
+"""
+    write(tmp_path, test_it=HEAD + tests)
+    done = run(tmp_path, *UNASKED, ranks=ranks)
+    if ranks and call == "allreduce(1)":  # rank 0 cannot write a report
+        assert done.status and re.search(r"(?s)Rank 1 finished test_it.py::.*in test_it", done.output), done.output
+        return
+    text = done.texts["test_it[np2]"]
+    assert text.startswith("Rank 1 finished the test.\n") and "in test_it" in text, done.output
+    assert "threading.py" not in text and "diagnostics" not in text
