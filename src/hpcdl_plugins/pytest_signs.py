@@ -85,4 +85,4 @@ def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:
 
 def _read(path: Path) -> bytes:
     """Return a file's contents, or nothing if it cannot be read."""
-    return path.read_bytes() if os.access(path, os.R_OK) else b""
+    return path.read_bytes() if os.path.isfile(path) and os.access(path, os.R_OK) else b""

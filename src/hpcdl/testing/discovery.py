@@ -128,6 +128,8 @@ class Discovery:
                 continue
             # A new test may name another number, or lie in a file that has none here.
             found = {(path, each) for listing in answer for path, each in listing.sizes}
+            for path, _ in sorted(found):
+                self._note_path(Path(path))
             paths += sorted(path for path, each in found - asked if each == size)
             self._note_listings(answer, paths)
             asked |= {(path, size) for path in paths}

@@ -29,8 +29,8 @@ class Files:
         self._folders = {folder for path in self._paths for folder in path.parents}
 
     def __contains__(self, path: Path) -> bool:
-        """Return whether a path is one of the files, or a folder above one."""
-        return path in self._paths or path in self._folders
+        """Return whether a path is one of the files, or a folder above one. pytest 7 names a package by its file."""
+        return path in self._paths or (path.parent if path.name == "__init__.py" else path) in self._folders
 
 
 class ListRequest(NamedTuple):
