@@ -131,7 +131,7 @@ class RankJob:
     def death(self, ranks: list[list[Event]]) -> Death:
         """Describe the end of a job that has not finished its collection, given the events of that step."""
         reasons = [data for events in ranks for kind, data in events if kind in ("note", "lost")]
-        files = [dict(events).get("importing") for events in ranks]
+        files = [next((data for kind, data in reversed(events) if kind == "importing"), None) for events in ranks]
         for file in dict.fromkeys(filter(None, files)):
             numbers = [rank for rank, each in enumerate(files) if each == file]
             reasons.insert(0, f"{name_ranks(numbers)} did not finish collecting {file}.")

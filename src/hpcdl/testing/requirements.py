@@ -93,7 +93,7 @@ def all_stacks(folder: Path) -> str:
 
 def own_frames(stacks: str) -> str:
     """Stacks without pytest's own frames, and without the side threads that run none of the user's code."""
-    threads = []
+    threads: list[str] = []
     for thread in stacks.split("\n\n"):
         lines = [line for line in thread.splitlines() if not any(part in line for part in PYTESTS)]
         files = re.findall(r'(?m)^  File "(.*)", line', "\n".join(lines))

@@ -77,12 +77,14 @@ def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, n
     paths = {*request.paths}
     ordinary = [item for item in items if not ranks_of(item) and str(item.path) in paths]
     groups = by_function([*ordinary, *(item for item in items if ranks_of(item) == link.size)])
-    mine = {function: describe(group, link.rank) for function, group in groups.items()}
-    cases = {function: [*group] for function, group in _longest(link, mine).items()}
+    local_cases = {function: describe(group, link.rank) for function, group in groups.items()}
+    cases = {function: [*group] for function, group in _longest(link, local_cases).items()}
     for function, group in groups.items():
-        for position, index in enumerate(pair(mine[function], cases[function])):
+        for position, index in enumerate(pair(local_cases[function], cases[function])):
             if index is not None:
-                cases[function][position] = with_details(mine[function][index], group[index], request.known_cases)
+                cases[function][position] = with_details(
+                    local_cases[function][index], group[index], request.known_cases
+                )
     arguments = {path: arguments_for(path, request.arguments) for path in {item.path for item in items}}
     wanted = [item for item in items if ranks_of(item) and may_be_selected(item, arguments[item.path])]
     empty_files = paths - {*map(str, arguments)}
@@ -101,12 +103,12 @@ def agree(
     `notes` has the report of each file or folder that this rank could not collect.
     """
     groups = by_function(item for item in items if not request or ranks_of(item) == link.size)
-    mine = {function: describe(group, link.rank) for function, group in groups.items()}
-    longest = _longest(link, mine)
+    local_cases = {function: describe(group, link.rank) for function, group in groups.items()}
+    longest = _longest(link, local_cases)
     cases = request.cases[link.rank] if request else longest
     counterparts: dict[Key, pytest.Item | str] = {}  # this rank's item for each case, or the reason why it has none
     for function, listed in cases.items():
-        own_cases = mine.get(function, [])
+        own_cases = local_cases.get(function, [])
         disorder = order_problem(own_cases, longest.get(function, []))
         for position, index in enumerate(pair(own_cases, listed)):
             if disorder or index is None:
@@ -182,14 +184,14 @@ def without_repeats(items: Iterable[pytest.Item]) -> list[pytest.Item]:
     return [*unique_items]
 
 
-def _longest(link: Link, mine: Cases) -> Cases:
+def _longest(link: Link, local_cases: Cases) -> Cases:
     """Return each function's cases on the first rank that has the most (collective)."""
 
     def longest(ranks: list[Cases]) -> Cases:
         functions = dict.fromkeys(function for cases in ranks for function in cases)
         return {function: max((cases.get(function, []) for cases in ranks), key=len) for function in functions}
 
-    return link.decide_on_root(mine, longest)
+    return link.decide_on_root(local_cases, longest)
 
 
 def _explain_lack(
