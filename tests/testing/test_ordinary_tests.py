@@ -17,13 +17,15 @@ SERIAL = "from mpi4py import MPI\npiece = MPI.COMM_WORLD.scatter([[1, 2]])\ndef 
 MARKED = "import pytest\n@pytest.mark.ranks(2)\ndef test_{}(): pass\n"
 
 
-def test_ranks_import_no_file_of_ordinary_tests_and_no_conftest_of_those_alone(tmp_path):
-    """The ranks look for the ignored file in its folder, which also has the ordinary ones."""
+@pytest.mark.parametrize("folder", ["unit", "tests"])
+def test_ranks_import_no_file_of_ordinary_tests_and_no_conftest_of_those_alone(tmp_path, folder):
+    """The ranks look for the ignored file in its folder, which also has ordinary ones."""
     conftest = "from mpi4py import MPI\ncollect_ignore = ['test_hidden.py'] * (MPI.COMM_WORLD.size == 1)"
-    write(tmp_path, conftest=conftest, test_database=DATABASE + INSERT.format("insert"), test_serial=SERIAL)
-    write(tmp_path, test_it=MARKED.format("it"), test_hidden=MARKED.format("hidden"), test_empty="open('log', 'x')")
+    write(tmp_path / "mpi", conftest=conftest, test_it=MARKED.format("it"), test_hidden=MARKED.format("hidden"))
+    write(tmp_path / "mpi", test_database=DATABASE + INSERT.format("insert"), test_serial=SERIAL)
+    write(tmp_path, test_empty="open('log', 'x')")
     fixture = "import pytest\n@pytest.fixture\ndef insert(): database.execute('insert into t values (1)')"
-    write(tmp_path / "unit", conftest=DATABASE + fixture, test_unit="def test_unit(insert): pass")
+    write(tmp_path / folder, conftest=DATABASE + fixture, test_unit="def test_unit(insert): pass")
     done = run(tmp_path)
     names = ["test_insert", "test_serial", "test_unit", "test_it[np2]", "test_hidden[np2]"]
     assert (done.status, done.verdicts) == (0, dict.fromkeys(names, "passed")), done.output

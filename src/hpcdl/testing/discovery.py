@@ -193,8 +193,15 @@ class Discovery:
         return not sizes or size in sizes
 
     def _roots(self) -> list[str]:
-        """Return the arguments for all files with tests on ranks. pytest would not ignore a file that they name."""
-        return [str(self.ignored.get(path, path)) for path in self.arguments]
+        """Return the arguments with which a job collects all files with tests on ranks, unless it ignores them."""
+        files = Files(self.arguments)
+        roots = []
+        for path, arguments in self.arguments.items():
+            root = arguments[0].path if arguments else Path(path)
+            # pytest imports these at its start, also if they are for ordinary tests alone.
+            is_clear = all(each.parent in files for each in root.glob("test*/conftest.py"))
+            roots.append(str(root if is_clear else self.ignored.get(path, path)))
+        return roots
 
     def without_reported(self, events: Iterable[Event]) -> Iterator[Event]:
         """Yield the events of a job's collection, but for the errors of files that an earlier job has reported."""
