@@ -94,10 +94,10 @@ class Watch:
         # The ranks give up one after the other, so that only the first does.
         self.patience = now() + GRACE_S + 4 * TICK_S * min(self.link.rank, 8)
 
-    def finish(self) -> None:
+    def finish(self, limit_s: float) -> None:
         """Note that this rank has finished the test without a problem, and waits for the others."""
         self.finished_at = now()
-        self.overdue_at = math.inf if self.folder else self.deadline + INTERRUPT_S / 2
+        self.overdue_at = math.inf if self.folder else self.start_time + limit_s
 
     def renew_patience(self) -> None:
         """Begin that time anew, if it runs."""
