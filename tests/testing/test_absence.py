@@ -21,7 +21,7 @@ SKIPPED_CALLS = {
     "freed": "own = comm.Dup(); hpcdl.barrier(own); own.Free() if comm.rank else hpcdl.barrier(own)",
     "plan": "plan = hpcdl.plan_allreduce(x, comm); plan(); comm.rank or plan()",
 }
-AFTER = "def test_after(comm): assert hpcdl.allreduce(x, comm)[0] == 2\n"
+AFTER = "def test_after(comm): assert hpcdl.allreduce(numpy.ones(1), comm)[0] == 2\n"
 
 
 @pytest.mark.exhaustive(but=["later-started", "first-started"])
