@@ -128,6 +128,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> Gener
         for path in [collection_path] if collection_path.suffix == ".py" else collection_path.rglob("*.py"):
             if signs.names_mark(path, config):
                 role(config).discovery.note_ignored(path, collection_path.parent)
+            else:
+                warn_of_hidden_tests(path, config, {})
     return is_ignored
 
 
@@ -260,12 +262,20 @@ def note_file(file: pytest.Module, report: pytest.CollectReport) -> pytest.Colle
     marks = [] if has_other_ranks_mark(file.config) else signs.module_marks(file, report)
     if signs.names_mark(file.path, file.config) or (marks and find_spec("mpi4py")):
         report = role(file.config).discovery.note_file(file, report, marks)
-    elif file.config.getini("ranks_collect") and signs.hides_tests_of_comm(file):
+    elif private.is_imported(file):
+        warn_of_hidden_tests(file.path, file.config, vars(file.obj))
+    elif report.skipped and "could not import" not in report.longreprtext:  # ranks would lack that module too
+        warn_of_hidden_tests(file.path, file.config, {})
+    return report
+
+
+def warn_of_hidden_tests(path: Path, config: pytest.Config, variables: dict[str, object]) -> None:
+    """Warn if a file that no rank will import has tests for ranks. `variables` are what it has defined here."""
+    if config.getini("ranks_collect") and signs.hides_tests_of_comm(path, config, variables):
         from hpcdl.testing.events import warn
 
-        remedy = "add pytestmark = pytest.mark.ranks(n)"
-        warn(f"{file.nodeid} defines no test with comm in one process: if ranks are to look, {remedy}", str(file.path))
-    return report
+        remedy = "add pytestmark = pytest.mark.ranks(n), above any pytest.skip"
+        warn(f"{remedy}: one process sees none of this file's tests that take comm, so they do not run", str(path))
 
 
 def is_rank() -> bool:

@@ -56,16 +56,16 @@ def module_marks(file: pytest.Module, report: pytest.CollectReport) -> list[pyte
     return [each.mark for each in (marks if isinstance(marks, list) else [marks]) if is_ranks_decorator(each)]
 
 
-def hides_tests_of_comm(file: pytest.Module) -> bool:
-    """Return whether a file's text has tests that take our `comm`, of which this process has defined none."""
-    if not has_loaded_mpi() or not private.is_imported(file):
+def hides_tests_of_comm(path: Path, config: pytest.Config, variables: dict[str, object]) -> bool:
+    """Return whether a file's text has tests that take our `comm`, of which none is among its `variables` here."""
+    if not has_loaded_mpi():
         return False
-    text = _read(file.path)
-    names = {name.decode() for name in re.findall(rb"(?m)^[ \t]+(?:async )?def (test\w*)\([^)]*\bcomm\b", text)}
-    if not names or "comm" in vars(file.obj) or others_provide_comm(file.config.pluginmanager):
+    text = _read(path)
+    names = {name.decode() for name in re.findall(rb"(?m)^[ \t]*(?:async )?def (test\w*)\([^)]*\bcomm\b", text)}
+    if not names or "comm" in variables or b"def comm(" in text or others_provide_comm(config.pluginmanager):
         return False
-    classes = [value for value in vars(file.obj).values() if issubclass(type(value), type)]
-    return all(names.isdisjoint(vars(owner)) for owner in (file.obj, *classes))
+    classes = [value for value in variables.values() if issubclass(type(value), type)]
+    return all(names.isdisjoint(each) for each in (variables, *map(vars, classes)))
 
 
 def has_loaded_mpi() -> bool:

@@ -7,7 +7,7 @@ from testing.projects import UNASKED, run, write
 
 pytestmark = pytest.mark.thorough
 HEAD = """
-import time, hpcdl, numpy, pytest
+import threading, time, hpcdl, numpy, pytest
 from mpi4py import MPI
 from hpcdl.testing import absence
 absence.SETTLE_S = 0.3
@@ -35,6 +35,7 @@ def test_a_call_that_a_finished_rank_has_skipped_raises_without_a_time_limit(tmp
 
 
 SOUND = """
+from hpcdl.comm import channel
 pytestmark = pytest.mark.ranks(3)
 @pytest.fixture
 def pair(comm):
@@ -58,13 +59,22 @@ def joins(comm):
         time.sleep(1.5)
         hpcdl.barrier(comm)
 def test_they_join_in_their_teardown(comm, joins): comm.rank or hpcdl.barrier(comm)
+def test_a_thread_of_the_finished_rank_joins(comm):
+    hpcdl.barrier()
+    thread = threading.Timer(1.5 * (comm.rank == 2), hpcdl.barrier)
+    thread.start()
+    comm.rank == 2 or thread.join()
+def test_all_others_are_in_a_slow_first_call(comm, pair, monkeypatch):
+    wait = channel.wait
+    monkeypatch.setattr(channel, "wait", lambda request: (time.sleep(2.5), wait(request)))
+    comm.rank == 2 or hpcdl.barrier(pair)
 """
 
 
 def test_ranks_that_wait_for_one_at_work_are_left_alone(tmp_path):
     write(tmp_path, test_it=HEAD + SOUND)
     done = run(tmp_path, *UNASKED)
-    assert done.status == 0 and [*done.verdicts.values()] == ["passed"] * 3, done.output
+    assert done.status == 0 and [*done.verdicts.values()] == ["passed"] * 5, done.output
 
 
 @pytest.mark.exhaustive(but="buffer-started")

@@ -367,6 +367,8 @@ UNMARKED = {
     "hidden": ("if False:\n    def test_it(comm): pass", True),
     "hidden method": ("class TestIt:\n    if False:\n        def test_it(self, comm): pass", True),
     "skipped": ("import pytest\npytest.importorskip('absent')\ndef test_it(comm): pass", False),
+    "skips itself": ("import pytest\npytest.skip('', allow_module_level=True)\ndef test_it(comm): pass", True),
+    "ignored": ("def test_it(comm): pass", True),
     "own parameter": (
         "import pytest\nclass TestIt:\n    @pytest.mark.parametrize('comm', [1])\n    def test_it(self, comm): pass",
         False,
@@ -377,11 +379,19 @@ UNMARKED = {
 @pytest.mark.parametrize("case", UNMARKED)
 def test_a_file_without_the_mark_and_without_a_collected_test_on_ranks_launches_none(tmp_path, monkeypatch, case):
     source, warns = UNMARKED[case]
-    write(tmp_path, test_it=source)
+    write(tmp_path, test_it=source, conftest=f"collect_ignore = ['test_it.py'] * {case == 'ignored'}")
     monkeypatch.setattr(pytest_signs, "has_loaded_mpi", lambda: True)
     use_launcher(tmp_path, monkeypatch, "touch launched")
     done = run_here(tmp_path, "--collect-only")
     assert not (tmp_path / "launched").exists() and ("add pytestmark = " in done.output) == warns, done.output
+
+
+def test_no_warning_asks_for_a_mark_in_a_file_that_ranks_import(tmp_path, monkeypatch):
+    write(tmp_path, test_it="def test_seen(comm): pass\nif False:\n    def test_hidden(comm): pass")
+    monkeypatch.setattr(pytest_signs, "has_loaded_mpi", lambda: True)
+    use_launcher(tmp_path, monkeypatch, "touch launched")
+    done = run_here(tmp_path, "--collect-only")
+    assert (tmp_path / "launched").exists() and "add pytestmark = " not in done.output, done.output
 
 
 @pytest.mark.parametrize("launcher", ["missing", "broken"])

@@ -197,7 +197,8 @@ class Channel(watch.ChannelCounts):
         """Block until the set-up has ended. An error interrupts the channel."""
         if (opening := self.opening) is None or self.interrupted:
             return
-        operation = begin(About(f"the first collective on a communicator of {self.size} ranks", ""), 0, 0, None)
+        about = About(f"the first collective on a communicator of {self.size} ranks", "", size=self.size)
+        operation = begin(about, 0, 0, None)
         try:
             wait(opening)
         except BaseException as error:

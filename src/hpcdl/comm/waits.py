@@ -71,7 +71,8 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
         require_ranks(comm, range(comm.size), call)
     if collective:
         counts.last_number = number
-    operation = record.begin(record.About(f"{call} in {_caller_name()}", counts.key), number, 0, None)
+    about = record.About(f"{call} in {_caller_name()}", counts.key, size=comm.size if call in LONG_WAITS else 0)
+    operation = record.begin(about, number, 0, None)
     try:
         # A blocking call spins, and cannot raise the error about a lost rank. So the ranks meet before it.
         senders = array("i", [1])

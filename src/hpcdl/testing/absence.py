@@ -1,66 +1,101 @@
-"""Find the call of hpcdl's in which a rank waits in vain, because another rank has finished the test."""
+"""Find the call of hpcdl's in which a rank waits in vain, because another rank has finished the test.
+
+The counts of calls decide that. Time alone never does, since any rank may be slow.
+"""
 
 from __future__ import annotations
 
+import json
+import sys
+import threading
+import traceback
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hpcdl.diagnostics import watch
-from hpcdl.diagnostics.counts import ChannelCounts, has_entered
-from hpcdl.diagnostics.record import ABOUT, NUMBER, RUN, WAITS, Operation, copied, describe, in_flight, now
+from hpcdl.diagnostics.counts import ChannelCounts, Final
+from hpcdl.diagnostics.messages import PendingMessage
+from hpcdl.diagnostics.record import ABOUT, NUMBER, RUN, THREAD, WAITS, Operation, copied, describe, in_flight, now
+from hpcdl.errors import RankEndedError
+from hpcdl.testing.merge import name_ranks
+from hpcdl.testing.requirements import is_users
 
 SETTLE_S = 3
-"""How long a rank must have been finished, or waiting, to count as such. Its threads may still have calls to begin."""
-UNEXAMINED = "a collective"  # how a call is recorded while it prepares itself, and waits for no rank
-Counts = dict[str, tuple[int, dict[int, int]]]
-"""By a communicator's key, the number of a rank's last collective, and the runs of its plans."""
-WAITING = "waiting"
-"""The state of a rank that waits in a call of hpcdl's. A finished rank has its `Counts`, and one at work None."""
+"""How long a rank must have been finished, or waiting, to count as such."""
+Counts = dict[str, Final | None]
+"""By a communicator's key, a finished rank's counts; None while it has a call there that they do not include yet."""
 
 
 class FutileWait(NamedTuple):
     """A call that cannot complete."""
 
     operation: Operation
-    channel: ChannelCounts | None
-    reason: str
+    error: RankEndedError
 
 
-def final_counts() -> Counts:
-    """Return how far this rank has come on its communicators, also on those that it has freed."""
+def final_counts() -> Counts | None:
+    """Return how far this rank has come on its communicators, or None while its threads may yet make calls."""
+    if _side_threads():
+        return None
     if not (watchdog := watch.running()):
         return {}
-    counts = {key: (final.last, final.runs) for key, final in watchdog.exits.freed.copy().items()}
-    return counts | {each.key: (each.last_number, each.plan_runs()) for each in copied(watchdog.channels)}
+    uncounted = dict.fromkeys(each[ABOUT].comm for each in in_flight() if not each[NUMBER])
+    finals = watchdog.exits.freed | {each.key: each.final() for each in copied(watchdog.channels)}
+    return {key: Final(*fields) for key, fields in json.loads(json.dumps(finals)).items()} | uncounted
 
 
-def long_waits(test_s: float) -> list[Operation]:
-    """Return the calls in which this rank has long been waiting, within the last `test_s` seconds."""
-    waits = (each for each in in_flight() if each[WAITS] and each[ABOUT].call != UNEXAMINED)
-    return [each for each in waits if SETTLE_S < (now() - each[WAITS]) / 1e9 < test_s]
-
-
-def futile_wait(waits: list[Operation], states: Mapping[int, Any], size: int) -> FutileWait | None:
-    """Return one of these calls that needs a finished rank. `size` is the job's."""
-    idle = {rank: state for rank, state in states.items() if state is not None}
-    finished = {rank: state for rank, state in idle.items() if state != WAITING}
+def fail_futile_wait(finished: Mapping[int, Counts], size: int, test_s: float) -> FutileWait | None:
+    """Find a call of the last `test_s` seconds that needs a finished rank, and let it raise. `size` is the job's."""
     watchdog = watch.running()
     channels = {each.key: each for each in copied(watchdog.channels)} if watchdog else {}
-    for operation in waits:
-        channel = channels.get(operation[ABOUT].comm)
-        members = {peer.rank for peer in channel.peers} if channel else range(size)
-        for rank in sorted(finished.keys() & members):
-            # A message, or the first collective on a communicator, has no number. It is futile if no rank is at work.
-            is_counted = channel and operation[NUMBER]
-            if _misses(finished[rank], operation) if is_counted else len(idle) == size:
-                reason = f"rank {rank} has finished the test, and will not enter {describe(operation)}"
-                return FutileWait(operation, channel, f"{reason}: all ranks must make the same calls")
+    side_threads = _side_threads()  # such a thread may be listening for a later test
+    for operation in in_flight():
+        waited_s = (now() - operation[WAITS]) / 1e9 if operation[WAITS] else 0
+        if not SETTLE_S < waited_s < test_s or operation[THREAD] in side_threads:
+            continue
+        if channel := channels.get(operation[ABOUT].comm):
+            if error := _fail_on_channel(operation, channel, finished):
+                return FutileWait(operation, error)
+        else:  # the members are unknown, but too few ranks may be left
+            absent = sorted(rank for rank, counts in finished.items() if "" not in counts)
+            if operation[ABOUT].size > size - len(absent):
+                return FutileWait(operation, _error(absent, operation))
     return None
 
 
-def _misses(counts: Counts, operation: Operation) -> bool:
-    """Return whether a rank with these counts is known not to have entered the operation."""
-    last, runs_by_plan = counts.get(operation[ABOUT].comm, (operation[NUMBER], {}))
-    runs = runs_by_plan.get(operation[NUMBER])
-    is_known = not operation[RUN] or runs is not None
-    return is_known and not has_entered(last, runs, operation[NUMBER], operation[RUN])
+def _fail_on_channel(
+    operation: Operation, channel: ChannelCounts, finished: Mapping[int, Counts]
+) -> RankEndedError | None:
+    """If the counts prove the operation futile, set the error that its waits raise on any thread, and return it."""
+    all_finals = (finished.get(peer.rank, {}).get(channel.key) for peer in channel.peers)
+    finals = {rank: final for rank, final in enumerate(all_finals) if final}
+    message: PendingMessage
+    for message in copied(channel.messages):
+        peers = sorted({*message.ranks} - {channel.rank})
+        is_lost = all(rank in finals and not message.is_in_transit(channel, rank, finals[rank]) for rank in peers)
+        if message.operation is operation and peers and is_lost:
+            message.error = _error([channel.peers[rank].rank for rank in peers], operation)
+            return message.error
+    absent = [rank for rank, final in finals.items() if final.misses(operation[NUMBER], operation[RUN])]
+    if not absent:
+        return None
+    channel.verdict = error = _error([channel.peers[rank].rank for rank in absent], operation)
+    return error
+
+
+def _error(ranks: list[int], operation: Operation) -> RankEndedError:
+    subject = f"{name_ranks(ranks).lower()} {'have' if len(ranks) > 1 else 'has'}"
+    return RankEndedError(
+        f"{subject} finished the test, and will not enter {describe(operation)}: all ranks must make the same calls"
+    )
+
+
+def _side_threads() -> set[int | None]:
+    """Return the threads, except the main one, that run the user's code or that Python would wait for at its exit."""
+    frames = sys._current_frames()
+    idents = set()
+    for thread in threading.enumerate():
+        stack = traceback.walk_stack(frames[thread.ident]) if thread.ident in frames else ()
+        if not thread.daemon or any(is_users(frame.f_code.co_filename) for frame, _ in stack):
+            idents.add(thread.ident)
+    return idents - {threading.main_thread().ident}

@@ -19,7 +19,6 @@ from types import FrameType
 import pytest
 
 from hpcdl.diagnostics.record import ENDED
-from hpcdl.errors import RankEndedError
 from hpcdl.testing import absence
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe, is_communicating
@@ -109,7 +108,7 @@ class Watch:
         self.patience, self.has_failed, self.finished_at = math.inf, False, math.inf
 
     def _check_absence(self) -> None:
-        """Tell the others if this rank has finished or waits, and end a wait in hpcdl for one that has finished."""
+        """Tell the others if this rank has finished, and end a wait in hpcdl for one that has finished."""
         link = self.link
         meeting = link.meetings
         if self.finished_at < self.overdue_at < now():  # if rank 0 is stuck with the GIL, there will be no report
@@ -118,15 +117,10 @@ class Watch:
         if now() > self.finished_at + absence.SETTLE_S:
             link.publish(meeting, link.rank, absence.final_counts())
         elif self.stage and link.states and not self.futile:
-            waits = absence.long_waits(now() - self.start_time)
-            link.publish(meeting, link.rank, absence.WAITING if waits else None)
-            if futile := absence.futile_wait(waits, link.states.copy(), link.size):
-                self.futile = futile
-                self.pending = RankEndedError(futile.reason)
-                if futile.channel:  # whose waits raise it, on any thread
-                    futile.channel.verdict = self.pending
-                self.has_interrupted = True
-                self.deadline = now() + 4 * TICK_S * bool(futile.channel)
+            finished = {rank: counts for rank, counts in link.states.copy().items() if counts is not None}
+            if futile := absence.fail_futile_wait(finished, link.size, now() - self.start_time):
+                self.futile, self.pending, self.has_interrupted = futile, futile.error, True
+                self.deadline = now() + 4 * TICK_S  # a call that has not raised by then gets a signal
 
     def _check_limit(self) -> str:
         if self.stage == "test" and self.folder and exists(self.folder / "interrupt") and not self.has_interrupted:
@@ -144,7 +138,7 @@ class Watch:
             return ""
         rank = f"Rank {self.link.rank} of {self.link.size}"
         if self.futile:
-            return f"{rank} is stuck, since {self.futile.reason}:\n{_stacks()}"
+            return f"{rank} is stuck, since {self.futile.error}:\n{_stacks()}"
         return f"{rank} is still at {self.activity} after {self.seconds:g} s:\n{_stacks()}"
 
     def _interrupt(self, _: int, frame: FrameType | None) -> None:
@@ -152,7 +146,10 @@ class Watch:
         __tracebackhide__ = True
         is_in_phase = private.is_in_phase(frame)
         error = self.pending
-        may_raise = is_communicating(frame) if self.futile else not is_communicating(frame)
+        if futile := self.futile:
+            may_raise = is_communicating(frame) and not futile.operation[ENDED]
+        else:
+            may_raise = not is_communicating(frame)
         if error and now() >= self.deadline and is_in_phase and may_raise:
             self.has_interrupted = True
             self.limit(max(self.seconds, 60), f"the teardown of {self.activity}")
