@@ -1,9 +1,15 @@
 """A rank that has finished a test is named, and the ranks that wait for it in hpcdl raise an error."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 from testing.projects import UNASKED, run, write
+
+from hpcdl.diagnostics import record
+from hpcdl.diagnostics.counts import ChannelCounts, Final
+from hpcdl.diagnostics.messages import PendingMessage
+from hpcdl.testing import absence
 
 pytestmark = pytest.mark.thorough
 HEAD = """
@@ -95,3 +101,28 @@ def test_it(comm, started): comm.rank or comm.{call}
     text = done.texts["test_it[np2]"]
     assert text.startswith("Rank 1 finished the test.\n") and "in test_it" in text, done.output
     assert "threading.py" not in text and "diagnostics" not in text
+
+
+MESSAGES = {
+    # The ranks from which rank 0 may receive, how many messages the finished rank 1 has sent it, and the verdict.
+    "never sent": ([1], 0, True),
+    "on its way": ([1], 1, False),
+    "from one at work": ([2], 0, False),
+    "from any rank": ([0, 1, 2], 0, False),
+    "from its own thread": ([0], 0, False),
+}
+
+
+@pytest.mark.parametrize("case", MESSAGES)
+def test_a_receive_fails_only_if_no_rank_can_complete_it(monkeypatch, case):
+    senders, sent, is_futile = MESSAGES[case]
+    channel = ChannelCounts()
+    channel.key, channel.rank, channel.peers = "key", 0, [SimpleNamespace(rank=rank) for rank in range(3)]
+    monkeypatch.setattr(record, "keep", lambda operation: None)
+    operation = record.begin(record.About("recv", "key"), 0, 0, None)
+    message = PendingMessage(operation, channel, senders, is_send=False)
+    monkeypatch.setattr(absence, "in_flight", lambda: [operation])
+    monkeypatch.setattr(absence, "now", lambda: operation[record.WAITS] + 10e9)
+    monkeypatch.setattr(absence.watch, "running", lambda: SimpleNamespace(channels=[channel]))
+    futile = absence.fail_futile_wait({1: {"key": Final(0, {}, {"0": sent}, {}, False)}}, size=3, test_s=20)
+    assert (bool(futile), bool(message.error), channel.verdict) == (is_futile, is_futile, None)
