@@ -103,6 +103,28 @@ def test_it(comm, started): comm.rank or comm.{call}
     assert "threading.py" not in text and "diagnostics" not in text
 
 
+@pytest.fixture
+def channel(monkeypatch):
+    """The one communicator of this process, as rank 0 of 3."""
+    channel = ChannelCounts()
+    channel.key, channel.rank, channel.peers = "key", 0, [SimpleNamespace(rank=rank) for rank in range(3)]
+    watchdog = SimpleNamespace(channels=[channel], exits=SimpleNamespace(freed={}))
+    monkeypatch.setattr(absence.watch, "running", lambda: watchdog)
+    monkeypatch.setattr(absence, "_side_threads", lambda: {SIDE_THREAD})
+    return channel
+
+
+@pytest.fixture
+def operation(monkeypatch):
+    """The one call in flight. It has no number, and has waited for ten seconds."""
+    monkeypatch.setattr(record, "keep", lambda operation: None)
+    operation = record.begin(record.About("a call", "key"), 0, 0, None)
+    monkeypatch.setattr(absence, "in_flight", lambda: [operation])
+    monkeypatch.setattr(absence, "now", lambda: operation[record.WAITS] + 10e9)
+    return operation
+
+
+SIDE_THREAD = -1
 MESSAGES = {
     # The ranks from which rank 0 may receive, how many messages the finished rank 1 has sent it, and the verdict.
     "never sent": ([1], 0, True),
@@ -114,15 +136,23 @@ MESSAGES = {
 
 
 @pytest.mark.parametrize("case", MESSAGES)
-def test_a_receive_fails_only_if_no_rank_can_complete_it(monkeypatch, case):
+def test_a_receive_fails_only_if_no_rank_can_complete_it(channel, operation, case):
     senders, sent, is_futile = MESSAGES[case]
-    channel = ChannelCounts()
-    channel.key, channel.rank, channel.peers = "key", 0, [SimpleNamespace(rank=rank) for rank in range(3)]
-    monkeypatch.setattr(record, "keep", lambda operation: None)
-    operation = record.begin(record.About("recv", "key"), 0, 0, None)
     message = PendingMessage(operation, channel, senders, is_send=False)
-    monkeypatch.setattr(absence, "in_flight", lambda: [operation])
-    monkeypatch.setattr(absence, "now", lambda: operation[record.WAITS] + 10e9)
-    monkeypatch.setattr(absence.watch, "running", lambda: SimpleNamespace(channels=[channel]))
     futile = absence.fail_futile_wait({1: {"key": Final(0, {}, {"0": sent}, {}, False)}}, size=3, test_s=20)
     assert (bool(futile), bool(message.error), channel.verdict) == (is_futile, is_futile, None)
+
+
+def test_the_call_of_a_side_thread_may_wait_for_a_later_test(channel, operation):
+    operation[record.NUMBER] = 1
+    finished = {1: {"key": Final(0, {}, {}, {}, False)}}
+    assert absence.fail_futile_wait(finished, size=3, test_s=20)
+    operation[record.THREAD] = SIDE_THREAD
+    assert not absence.fail_futile_wait(finished, size=3, test_s=20)
+
+
+def test_a_finished_rank_has_no_counts_while_a_call_is_queued(channel, operation, monkeypatch):
+    monkeypatch.setattr(absence, "_side_threads", set)
+    assert absence.final_counts() == {"key": None}
+    operation[record.NUMBER] = channel.last_number = 1
+    assert absence.final_counts() == {"key": Final(1, {}, {}, {}, False)}
