@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.counts import ChannelCounts, Final
-from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ABOUT, NUMBER, RUN, THREAD, WAITS, Operation, copied, describe, in_flight, now
 from hpcdl.errors import RankEndedError
 from hpcdl.testing.merge import name_ranks
@@ -69,13 +68,12 @@ def _fail_on_channel(
     """If the counts prove the operation futile, set the error that its waits raise on any thread, and return it."""
     all_finals = (finished.get(peer.rank, {}).get(channel.key) for peer in channel.peers)
     finals = {rank: final for rank, final in enumerate(all_finals) if final}
-    message: PendingMessage
     for message in copied(channel.messages):
         peers = sorted({*message.ranks} - {channel.rank})
         is_lost = all(rank in finals and not message.is_in_transit(channel, rank, finals[rank]) for rank in peers)
         if message.operation is operation and peers and is_lost:
-            message.error = _error([channel.peers[rank].rank for rank in peers], operation)
-            return message.error
+            message.error = error = _error([channel.peers[rank].rank for rank in peers], operation)
+            return error
     absent = [rank for rank, final in finals.items() if final.misses(operation[NUMBER], operation[RUN])]
     if not absent:
         return None
