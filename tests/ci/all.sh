@@ -47,7 +47,7 @@ gpus() {  # another transport and order of kernels, for the tests that they can 
     step "${gpu[@]}" FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
     step "${gpu[@]}" MPI=openmpi TESTS=tests/gpu/test_collectives.py
     step env CUPY_CUDA_PER_THREAD_DEFAULT_STREAM=1 make test-gpu TESTS=tests/gpu/test_program_state.py
-    step tests/posing/run.sh 4 make test-gpu
+    step tests/gpu/posing/run.sh 4 make test-gpu
     step make test-nvrtc
 }
 

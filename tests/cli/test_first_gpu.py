@@ -86,7 +86,7 @@ def test_python_3_15_gets_no_nccl_and_is_told_the_remedy(tmp_path):
     write(tmp_path, {"nvidia-smi": SMI, "bin/python": newer})
     python = str(tmp_path / "bin/python")
     on_gpus = started(tmp_path, ["tests/gpu/install.sh"], PYTHON=python)
-    emulated = started(tmp_path, ["tests/fakenccl/run.sh", "sh", "-c", "echo nccl:$FAKENCCL_BUILT"], PYTHON=python)
+    emulated = started(tmp_path, ["tests/gpu/fakenccl/run.sh", "sh", "-c", "echo nccl:$FAKENCCL_BUILT"], PYTHON=python)
     assert (on_gpus.stdout, on_gpus.returncode) == ("", 1)
     assert (emulated.stdout, emulated.returncode) == ("nccl:\n", 0)
     assert "python3.14 -m venv" in on_gpus.stderr and "python3.14 -m venv" in emulated.stderr
@@ -140,7 +140,11 @@ def test_the_shell_of_an_allocation_is_refused_unless_it_is_on_a_node(tmp_path, 
 @pytest.mark.thorough
 def test_a_rank_on_another_host_refuses_the_emulators_if_it_has_a_gpu(tmp_path, has_gpu):
     write(tmp_path, {"nvidia-smi": SMI if has_gpu else "#!/bin/sh\n"})
-    variables = {"FAKECUDA_CHOSEN_ON": "login", "FAKECUDA_ORDER": "late", "PYTHONPATH": str(ROOT / "tests/fakecuda")}
+    variables = {
+        "FAKECUDA_CHOSEN_ON": "login",
+        "FAKECUDA_ORDER": "late",
+        "PYTHONPATH": str(ROOT / "tests/gpu/fakecuda"),
+    }
     done = started(tmp_path, [sys.executable, "-c", "print('ran')"], **variables)
     assert ("ran" in done.stdout, done.returncode, "jobs/gpu.sbatch" in done.stderr) == (not has_gpu, has_gpu, has_gpu)
 
@@ -149,14 +153,14 @@ def test_a_rank_on_another_host_refuses_the_emulators_if_it_has_a_gpu(tmp_path, 
 @pytest.mark.parametrize("order", ["", "late"])
 @pytest.mark.thorough
 def test_the_ranks_learn_which_host_chose_the_emulators_unless_the_user_did(tmp_path, order):
-    stand_ins = {"gpu/vendor.sh": "#!/bin/sh\n", "fakecuda/run.sh": "#!/bin/sh\necho host:$FAKECUDA_CHOSEN_ON\n"}
+    stand_ins = {"gpu/vendor.sh": "#!/bin/sh\n", "gpu/fakecuda/run.sh": "#!/bin/sh\necho host:$FAKECUDA_CHOSEN_ON\n"}
     write(tmp_path, stand_ins | {"gpu/run.sh": (ROOT / "tests/gpu/run.sh").read_text()})
     done = started(tmp_path, [tmp_path / "gpu/run.sh"], FAKECUDA_ORDER=order, CXX="sh")
     assert done.stdout.endswith(f"host:{'' if order else os.uname().nodename}\n"), done.stderr
 
 
 def test_the_emulators_do_not_pose_as_gpus_without_torchs(tmp_path):
-    done = started(tmp_path, ["tests/posing/run.sh", "2", "echo", "ran"], POSING_GPUS="2")
+    done = started(tmp_path, ["tests/gpu/posing/run.sh", "2", "echo", "ran"], POSING_GPUS="2")
     assert (done.stdout, done.returncode) == ("", 1) and "needs torch" in done.stderr
 
 

@@ -28,7 +28,7 @@ def test_a_first_sum_on_gpus_from_make_to_sbatch(tmp_path: Path) -> None:
     for name in ("bin", "lib", "pyvenv.cfg"):  # as make venv would make it
         (clone / ".venv" / name).symlink_to(Path(sys.prefix, name))
     (clone / ".venv" / ".ready").touch()
-    emulators = [str(pages.ROOT / "tests" / name / "run.sh") for name in ("fakecuda", "fakenccl")]
+    emulators = [str(pages.ROOT / "tests/gpu" / name / "run.sh") for name in ("fakecuda", "fakenccl")]
     with Slurm(2, tmp_path / "slurm") as slurm:
         bare = pages.bare_environment()
         login = bare | {"SLURM_CONF": str(slurm.conf), "PATH": f"{bare['PATH']}:{SBIN}", "FAKECUDA_ORDER": "late"}

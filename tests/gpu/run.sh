@@ -26,8 +26,8 @@ fi
 [ "$FAKECUDA_ORDER" ] || export FAKECUDA_CHOSEN_ON="$(uname -n)"  # ranks on other hosts look for GPUs themselves
 echo "No GPU: emulating four, order ${FAKECUDA_ORDER:=late}, CUDA-aware MPI ${FAKECUDA_AWARE:=0}"
 export FAKECUDA_ORDER FAKECUDA_AWARE
-tests=$(dirname "$0")/..
+here=$(dirname "$0")
 if [ "$EMULATE" = cupy ]; then  # torch's emulator takes long to build
-  exec "$tests/fakecuda/run.sh" "$tests/fakenccl/run.sh" "$@"
+  exec "$here/fakecuda/run.sh" "$here/fakenccl/run.sh" "$@"
 fi
-exec "$tests/fakecuda/run.sh" "$tests/torchdevice/run.sh" "$tests/fakenccl/run.sh" "$@"
+exec "$here/fakecuda/run.sh" "$here/torchdevice/run.sh" "$here/fakenccl/run.sh" "$@"

@@ -1,4 +1,4 @@
-"""GPU arrays over NCCL, through the real nccl4py: on real GPUs, or on the stand-in of tests/fakenccl."""
+"""GPU arrays over NCCL, through the real nccl4py: on real GPUs, or on the stand-in of tests/gpu/fakenccl."""
 
 import json
 import random

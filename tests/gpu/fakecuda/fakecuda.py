@@ -155,7 +155,7 @@ def refuse_real_gpus():
         return
     import subprocess
 
-    if subprocess.check_output([HERE.parent / "gpu" / "vendor.sh"], env=os.environ | {"FAKECUDA_ORDER": ""}):
+    if subprocess.check_output([HERE.parent / "vendor.sh"], env=os.environ | {"FAKECUDA_ORDER": ""}):
         remedy = "Run make on that node, or submit jobs/gpu.sbatch"
         os.write(2, f"{host} has real GPUs, but make has run on a host without any. {remedy}\n".encode())
         os._exit(1)  # Python would ignore an exception in sitecustomize

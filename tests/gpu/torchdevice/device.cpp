@@ -22,7 +22,7 @@ using at::Tensor;
 using c10::Device, c10::DeviceIndex, c10::DispatchKey, c10::IValue, c10::kCUDA, c10::Stream;
 
 constexpr int MOST_DEVICES = 4;
-const int DEVICES = getenv("POSING_GPUS") ? atoi(getenv("POSING_GPUS")) : MOST_DEVICES;  // by tests/posing/run.sh
+const int DEVICES = getenv("POSING_GPUS") ? atoi(getenv("POSING_GPUS")) : MOST_DEVICES;  // by tests/gpu/posing/run.sh
 constexpr size_t ROOM = size_t{16} << 30;  // of addresses; only what is used takes memory
 
 bool is(const char* name, const std::string& value) { return getenv(name) && getenv(name) == value; }
@@ -524,7 +524,7 @@ void torchdevice_sleep(int64_t cycles) {
     launch(current(kCUDA), nullptr, [end](bool insists) { return insists || std::chrono::steady_clock::now() > end; });
 }
 
-// For tests/fakenccl. A stream's handle is that of `Stream.cuda_stream` in torchdevice_bindings.py.
+// For tests/gpu/fakenccl. A stream's handle is that of `Stream.cuda_stream` in torchdevice_bindings.py.
 int torchdevice_device_of(const char* address, size_t size) {
     Lock lock(mutex);
     auto next = blocks.upper_bound(address);
@@ -541,7 +541,7 @@ void* torchdevice_launch(int64_t handle, int device, int (*attempt)(void*), void
     launch(stream, nullptr, [=](bool) { return attempt(work); });
     return new Mark(stream);
 }
-// For the driver in tests/fakecuda.
+// For the driver in tests/gpu/fakecuda.
 int torchdevice_call(int possible, bool is_counted, bool is_kernel) {
     if (is_counted) counts[CALLS]++, counts[KERNELS] += is_kernel;
     return faults.of_call(possible);

@@ -6,13 +6,13 @@ if "${PYTHON:-python3}" -c 'import sys; sys.exit(sys.version_info < (3, 15))'; t
   echo "Without NCCL: nccl4py needs Python 3.14. For it, run python3.14 -m venv --clear .venv, and make again" >&2
   exec "$@"
 fi
-built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakenccl
+built=${EMULATORS_BUILT:-$(cd "$here/../../.." && pwd)/build}/fakenccl
 libraries=$built/$(cat "$here/run.sh" "$here/nccl.cpp" "$here/../fakecuda/fault_switch.h" | cksum | cut -d' ' -f1)
 mkdir -p "$built"
 (
   flock 9
   if [ ! -e "$built/python" ]; then
-    "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../constraints.txt" --no-deps --upgrade \
+    "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../../constraints.txt" --no-deps --upgrade \
       --target "$built/python.new" nccl4py
     mv "$built/python.new" "$built/python"
   fi

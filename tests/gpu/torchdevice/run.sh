@@ -10,7 +10,7 @@ if [ -z "$torch" ]; then
 fi
 
 # Named after what it is built from, so environments with the same torch share it.
-built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/torchdevice
+built=${EMULATORS_BUILT:-$(cd "$here/../../.." && pwd)/build}/torchdevice
 folder=$built/$(cat "$here/device.cpp" "$here/../fakecuda/fault_switch.h" "$torch/version.py" | cksum | cut -d' ' -f1)
 library=$folder/libtorchdevice.so
 mkdir -p "$folder"

@@ -2,7 +2,7 @@
 # Run a command in which CuPy has four emulated CUDA devices; see README.md.
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
-built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakecuda  # git ignores it, and `make clean` removes it
+built=${EMULATORS_BUILT:-$(cd "$here/../../.." && pwd)/build}/fakecuda  # git ignores it, and `make clean` removes it
 libraries=$built/$( (echo "$here" "$built"; cat "$here"/run.sh "$here"/*.cpp "$here"/*.h) | cksum | cut -d' ' -f1)
 mkdir -p "$built"
 (
@@ -10,7 +10,7 @@ mkdir -p "$built"
   # Not in the user's environment, where CuPy would wait for a real GPU, and torch wants the bindings of CUDA 13.
   suffix=$("${PYTHON:-python3}" -c 'import sysconfig; print(sysconfig.get_config_var("EXT_SUFFIX"))')
   if [ ! -e "$built/python/cuda/bindings/runtime$suffix" ]; then  # also if another version of Python was here
-    "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../constraints.txt" --no-deps --upgrade \
+    "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../../constraints.txt" --no-deps --upgrade \
       --target "$built/python.new" cupy-cuda12x cuda-bindings==12.9.11 cuda-pathfinder ml-dtypes
     rm -rf "$built/python"
     mv "$built/python.new" "$built/python"

@@ -8,7 +8,7 @@ namespace {
 enum { invalid_context = 201, map_failed = 205 };
 const size_t page = 4096;
 
-// What tests/torchdevice exports. Its work takes this library's mutex, so it is never called with that held.
+// What tests/gpu/torchdevice exports. Its work takes this library's mutex, so it is never called with that held.
 struct Torch {
     int (*call)(int possible, bool is_counted, bool is_kernel);
     char *(*reach)(void *address);

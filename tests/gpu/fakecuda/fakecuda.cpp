@@ -38,7 +38,7 @@ enum Status { ok = 0, invalid_value = 1, out_of_memory = 2, invalid_image = 200,
               not_ready = 600, illegal_address = 700, not_supported = 801 };
 
 const int most_devices = 4, version = 12090;
-const char *const posing = getenv("POSING_GPUS");  // by tests/posing/run.sh
+const char *const posing = getenv("POSING_GPUS");  // by tests/gpu/posing/run.sh
 const int devices = posing ? atoi(posing) : most_devices;
 const size_t memory = size_t(1) << 36;  // of each device, in addresses: none is given out twice
 const bool at_random = getenv("FAKECUDA_ORDER") && !strcmp(getenv("FAKECUDA_ORDER"), "random");
@@ -486,7 +486,7 @@ API void fakecuda_arm(int fault, long n) {
 }
 API int fakecuda_has_struck() { return faults.has_struck(); }
 
-// For tests/fakenccl.
+// For tests/gpu/fakenccl.
 API int fakecuda_get() { return current; }
 API int fakecuda_is_lost() { return faults.is_lost(); }
 API int fakecuda_device_of(const void *address, size_t size) {
