@@ -199,7 +199,22 @@ def test_torchs_scaler_is_noticed_with_a_fused_optimiser_but_not_for_another_mod
         scaled_step(forgotten, SGD(forgotten.parameters(), fused=True), scaler, comm)
 
 
-def test_only_a_scaler_that_takes_the_step_is_refused_whatever_the_garbage_collector_sees(comm, request):
+@pytest.mark.parametrize("is_torchs", [True, False])
+def test_a_scaler_is_noticed_if_the_loop_unscales_and_then_steps_by_itself(comm, is_torchs):
+    model = DistributedDataParallel(network(), comm)
+    optimizer = SGD(model.parameters())
+    Compression(model, TopK(0.1))
+    scaler = torch.amp.GradScaler("cpu") if is_torchs else GradScaler(comm)
+    scaler.scale(loss_of(model, comm)).backward()
+    scaler.unscale_(optimizer)
+    with pytest.raises(ValueError, match="scaler=scaler"):
+        optimizer.step()
+    assert weights(model).equal(weights(network()))
+    disabled = torch.amp.GradScaler("cpu", enabled=False)
+    assert not train(model, optimizer, comm, [0], partial(disabled.unscale_, optimizer)).equal(weights(network()))
+
+
+def test_only_a_scaler_in_use_is_refused_whatever_the_garbage_collector_sees(comm, request):
     model, scaler = DistributedDataParallel(network(), comm), torch.amp.GradScaler("cpu")
     optimizer = SGD(model.parameters())
     scaler.scale(loss_of(model, comm)).backward()

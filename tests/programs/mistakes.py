@@ -199,6 +199,7 @@ DRIFTED = "MismatchError: the ranks do not have the same parameters"
 ENDED = "has ended its program"
 EXITED = "rank 1 of 2 exited with status 3, and ends the job"
 UNREDUCED = "updated without a reduction"
+ALONE = "if rank == 0: model(torch.ones(3))"
 ASSIGN = "model.module.weight.grad, model.module.bias.grad = torch.autograd.grad(loss, list(model.parameters()))"
 DICE = "1 - (2 * (guess * y).sum() + 1) / (guess.sum() + y.sum() + 1)"
 DAMAGE = 'max(pathlib.Path("saved").glob("checkpoint-*/model.pt")).write_text("cut"); hpcdl.barrier()'
@@ -221,6 +222,12 @@ MISTAKES = {
     ),
     "assigned gradients": Mistake("wrapper", "loss.backward()", ASSIGN, UNREDUCED),
     "a constant loss": Mistake("wrapper", "output.sum() * 0", "torch.tensor(0.0, requires_grad=True)", UNREDUCED),
+    "a training pass on rank 0 before a barrier": Mistake(
+        "wrapper", "with model.join():", f"{ALONE}\nhpcdl.barrier()\nwith model.join():", "ddp.module, or eval() first"
+    ),
+    "a last training pass on rank 0": Mistake(
+        "wrapper", "with model.join():", f"{ALONE}\nif False:", "ddp.module, or eval() first"
+    ),
     "an unseeded model": Mistake("optimizer", "torch.manual_seed(0)", "", DRIFTED),
     "a sum into a saved tensor": Mistake("optimizer", ".detach().clone()", ".detach()", "inplace operation"),
     "a Dice loss": Mistake("fit", "(guess - y).square().mean()", DICE, "--allow loss"),

@@ -210,7 +210,7 @@ def test_who_resumes_averages_behind_the_same_steps_and_with_the_same_partners(
     models = network(), network(1)
     averaging, resumed = (kind(model, comm, every=2) for model in models)
     go_on(averaging, 3)
-    save_checkpoint(folder, model=models[0], extra=averaging.state_dict(), comm=comm, models_differ=True)
+    save_checkpoint(folder, model=models[0], extra=averaging.state_dict(), comm=comm)
     resumed.load_state_dict(load_checkpoint(folder, model=models[1], comm=comm).extra)
     for _ in range(5):
         for model in models:

@@ -58,6 +58,8 @@ class ChannelCounts:
     """If a wrapper's reductions begin on this communicator, the one that the program has given to the wrapper."""
     may_be_derivative = False
     """Whether that wrapper's last backward pass has bypassed it, or was in evaluation mode."""
+    begins_pass = False
+    """Whether that wrapper is broadcasting its buffers before a forward pass."""
 
     def __init__(self) -> None:
         """Start with no pending messages, no persistent plans, and message counts of zero."""

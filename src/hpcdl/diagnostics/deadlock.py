@@ -45,8 +45,8 @@ def fail(channel: ChannelCounts, reason: Answer) -> None:
         )
     elif "missed" in reason:
         channel.verdict = MismatchError(
-            f"{name_of(channel, reason['missed'])} has gone on to another collective, while other ranks wait for it to "
-            f"reduce gradients. {reason['remedy']}"
+            f"{name_of(channel, reason['missed'])} has gone on to another collective, while other ranks wait for it in "
+            f"DistributedDataParallel. {reason['remedy']}"
         )
     else:
         table = [reason["rows"][number] for number in reason["table"]]

@@ -13,9 +13,17 @@ from hpcdl.diagnostics.deadlock import fail_all
 from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, RUN, WAITS, Operation, in_flight, main_thread_frame
 from hpcdl.diagnostics.server import Answer
 
+LONE_PASS = (
+    "ddp.module, or eval() first, for a pass that only some ranks take: in training mode a DistributedDataParallel "
+    "broadcasts its buffers, unless broadcast_buffers=False. For unequal numbers of batches, use ddp.join()"
+)
+"""What to call in place of a training pass that has not found the other ranks."""
+
 
 def remedy(channel: ChannelCounts) -> str:
     """Return the advice for a reduction that some rank does not enter, the likelier case first."""
+    if channel.begins_pass:
+        return f"Call {LONE_PASS}"
     constant_loss = "For a batch without targets, use output.sum() * 0 as the loss"
     derivative = "Run a backward pass that only some ranks take, as for a saliency map, under no_sync()"
     return f"{derivative}. {constant_loss}" if channel.may_be_derivative else f"{constant_loss}. {derivative}"

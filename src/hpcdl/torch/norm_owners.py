@@ -1,7 +1,7 @@
 """Synchronises torch's nn.SyncBatchNorm under an optimiser that reduces the gradients, but has no model.
 
-An optimiser knows only its parameters. So a layer is synchronised when it first trains, if it has one of them, or a
-module that is calling it has. That includes layers that are frozen or have no parameters.
+An optimiser knows only its parameters. So every such layer is synchronised when it first trains, as it would be under
+a process group. That includes the layers of a frozen backbone or a teacher, which have none of those parameters.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _communicators: WeakKeyDictionary[Optimizer, MPI.Comm | None] = WeakKeyDictionar
 
 
 def synchronise_owners(optimizer: Optimizer, comm: MPI.Comm | None) -> None:
-    """Synchronise the layers over `comm` in each module that trains with any of this optimiser's parameters."""
+    """Synchronise the layers that train while this optimiser lives: over `comm`, unless they are another's."""
     _wrap_forward()
     _communicators[optimizer] = comm
 
@@ -46,15 +46,18 @@ def _wrap_forward() -> None:
 
 @never_traced
 def _synchronise_caller(layer: nn.SyncBatchNorm) -> bool:
-    """Synchronise the outermost running module that has this layer and an optimiser. Return whether there is one."""
+    """Synchronise the running modules that have this layer, if an optimiser lives. Return whether one does."""
+    if not _communicators:
+        return False
     callers = [frame.f_locals.get("self") for frame, _ in walk_stack(None)]
     modules = dict.fromkeys(caller for caller in reversed(callers) if isinstance(caller, nn.Module))
-    for module in modules:
-        if layer not in module.modules():
-            continue
-        parameters = set(module.parameters())
-        for optimizer, comm in reversed([*_communicators.items()]):
-            if not parameters.isdisjoint(parameters_of(optimizer)):
-                synchronise_layers(module, comm)
-                return isinstance(layer, SyncBatchNorm)
-    return False
+    outermost = next(module for module in modules if layer in module.modules())
+    synchronise_layers(outermost, _communicator_of(outermost))
+    return isinstance(layer, SyncBatchNorm)
+
+
+def _communicator_of(module: nn.Module) -> MPI.Comm | None:
+    """Return that of the newest optimiser with any of the module's parameters, or else that of the newest of all."""
+    parameters = set(module.parameters())
+    comms = [comm for optimizer, comm in _communicators.items() if not parameters.isdisjoint(parameters_of(optimizer))]
+    return (comms or [*_communicators.values()])[-1]

@@ -33,7 +33,6 @@ def step[B: Batch](layout: Layout, sums: Sums[B], update: Update, batch: B) -> S
     if totals.correction != 1:
         update.scale_gradients(totals.correction)
     is_applied = update.update(totals.mean_loss)
-    layout.end_step()
     figures = {
         "loss": totals.loss if is_applied else 0.0,
         "counted": totals.targets * is_applied,

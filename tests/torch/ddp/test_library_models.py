@@ -428,28 +428,47 @@ WRAPPERS = {
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("is_converted_first", [True, False])
-def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm, request, wrapper, is_converted_first):
+def test_an_optimiser_synchronises_torchs_layers_in_its_model(comm, request, wrapper, is_converted_first):
     def bare(channels):
         return nn.BatchNorm2d(channels, affine=False, track_running_stats=False)
 
     plain = network(nn.BatchNorm2d, bare, lambda channels: nn.BatchNorm2d(channels).requires_grad_(False))
     convert = nn.SyncBatchNorm.convert_sync_batchnorm
-    model, other = (convert(copy.deepcopy(plain)) if is_converted_first else copy.deepcopy(plain) for _ in range(2))
+    model = convert(copy.deepcopy(plain)) if is_converted_first else copy.deepcopy(plain)
     trained = ([each for each in module.parameters() if each.requires_grad] for module in (plain, model))
     reference, inner = (torch.optim.SGD(parameters, 0.1) for parameters in trained)
     request.addfinalizer(gc.unfreeze)
     gc.freeze()  # which hides all objects from a search of the heap
     optimizers = reference, WRAPPERS[wrapper](inner, model, comm)
     if not is_converted_first:
-        model, other = convert(model), convert(other)
+        model = convert(model)
     for step in range(2):
         for module, optimizer, x in zip((plain, model), optimizers, batch(step, comm), strict=True):
             optimizer.zero_grad()
             module(x).sin().mean().backward()
             optimizer.step()
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
-    other(batch(0, comm)[1])
-    assert type(other[1]) is nn.SyncBatchNorm
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_an_optimiser_synchronises_a_backbone_that_has_none_of_its_parameters(comm, wrapper):
+    plain = network(nn.BatchNorm2d)
+    backbone, head = nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(plain)), nn.Linear(2, 2)
+    _optimizer = WRAPPERS[wrapper](torch.optim.SGD(head.parameters(), 0.1), head, comm)
+    whole, share = batch(0, comm)
+    plain(whole)
+    backbone(share)
+    torch.testing.assert_close(backbone.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
+
+
+def test_torchs_layer_takes_the_communicator_of_the_optimiser_that_trains_its_model(comm):
+    model, other = nn.Sequential(nn.Linear(2, 2), nn.SyncBatchNorm(2, affine=False)), nn.Linear(2, 2)
+    other_comm = comm.Dup()
+    _first = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), comm=comm)
+    _second = DistributedOptimizer(torch.optim.SGD(other.parameters(), 0.1), comm=other_comm)
+    model(torch.randn(3, 2))
+    assert model[1].comm == comm
+    other_comm.Free()
 
 
 def test_same_result_refuses_torchs_sync_batch_norm_unless_it_is_frozen(comm):

@@ -121,7 +121,7 @@ def test_a_saliency_map_on_one_rank_is_told_of_no_sync_first(comm):
             loss_of(model.module.eval()).backward()
         hpcdl.barrier(own)
 
-    with pytest.raises(hpcdl.MismatchError, match=r"reduce gradients\. Run [^.]* under no_sync"):
+    with pytest.raises(hpcdl.MismatchError, match=r"DistributedDataParallel\. Run [^.]* under no_sync"):
         saliency_and_barrier()
 
 

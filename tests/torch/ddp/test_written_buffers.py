@@ -105,6 +105,45 @@ def test_one_rank_may_evaluate_and_take_derivatives_alone(comm, alone):
         loss.backward()
 
 
+@pytest.mark.parametrize("alone", [0, 1])
+def test_a_training_pass_on_one_rank_alone_raises_on_all_with_its_remedy(comm, alone):
+    wrapper = DistributedDataParallel(Model(), comm)
+    if comm.rank == alone:
+        torch.autograd.grad(loss_of(wrapper), [*wrapper.parameters()])
+    with pytest.raises(MismatchError, match=r"^call ddp.module, or eval\(\) first"):
+        loss_of(wrapper).backward()
+
+
+class Cached(nn.Linear):
+    """Its first pass fills a cache, as that of a rotary embedding does."""
+
+    def __init__(self):
+        super().__init__(3, 2)
+        self.register_buffer("angles", None, persistent=False)
+
+    def forward(self, x):
+        if self.angles is None:
+            self.angles = torch.arange(2.0)
+        return super().forward(x) + self.angles
+
+
+def test_one_rank_may_fill_a_cache_by_evaluating_alone(comm):
+    wrapper = DistributedDataParallel(Cached(), comm)
+    if comm.rank == 0:
+        with torch.no_grad():
+            loss_of(wrapper)
+    loss_of(wrapper).backward()
+    assert same(comm, wrapper.module.weight.grad)
+
+
+def test_ignored_buffers_leave_a_training_pass_local(comm):
+    wrapper = DistributedDataParallel(Cached(), comm, ignore=["angles"])
+    if comm.rank == 1:
+        torch.autograd.grad(loss_of(wrapper), [*wrapper.parameters()])
+    loss_of(wrapper).backward()
+    assert same(comm, wrapper.module.weight.grad)
+
+
 def test_the_statistics_of_batch_normalisation_leave_a_training_pass_local(comm):
     wrapper = DistributedDataParallel(nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)), comm)
     if comm.rank == 1:

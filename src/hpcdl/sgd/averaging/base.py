@@ -15,6 +15,7 @@ from hpcdl.compress.guards import LocalStepGuard, guard_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.sgd.models import check_shards, shards_state, whole_tensors_of
+from hpcdl.torch.checkpoint.attached import declare_per_rank
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.local_shards import local, require_same_parts, reshard
 from hpcdl.torch.objects import broadcast_parameters
@@ -78,6 +79,7 @@ class Averaging:
         require_equal(self._channel.wire, type(self).__name__, settings | {"every": every, "algorithm": algorithm_name})
         require_same_parts(self._channel.wire, whole_tensors_of(model).items())
         self._broadcast_initial_model()
+        declare_per_rank(model)
         self._averaged_names: set[str] = set()
         """The tensors that were ever averaged. One that is frozen later may have diverged, and so stays included."""
         self._check_ranks_agree("begin")

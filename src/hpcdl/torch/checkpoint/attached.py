@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
 
@@ -21,6 +21,17 @@ _attached: WeakKeyDictionary[Stateful, set[Tensor]] = WeakKeyDictionary()
 """Each object's parameters, the newest object last."""
 _unclaimed: WeakKeyDictionary[nn.Module, dict[str, Any]] = WeakKeyDictionary()
 """For each model, the states that were loaded before their objects existed."""
+_per_rank: WeakSet[nn.Module] = WeakSet()
+
+
+def declare_per_rank(model: nn.Module) -> None:
+    """Have this model, and any part of it, saved as with `models_differ=True`."""
+    _per_rank.update(model.modules())
+
+
+def is_per_rank(model: object) -> bool:
+    """Return whether the model has a part that is declared to differ between the ranks."""
+    return isinstance(model, nn.Module) and any(layer in _per_rank for layer in model.modules())
 
 
 def attach(part: Stateful, parameters: Iterable[Tensor]) -> None:

@@ -23,7 +23,7 @@ from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.errors import in_step
 from hpcdl.torch.checkpoint import files
-from hpcdl.torch.checkpoint.attached import attached_states
+from hpcdl.torch.checkpoint.attached import attached_states, is_per_rank
 from hpcdl.torch.checkpoint.dtensors import is_dtensor, save_or_load_dtensors
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
 from hpcdl.torch.checkpoint.files import (
@@ -77,11 +77,12 @@ def save_checkpoint(
     gone back to an earlier checkpoint.
 
     The replicated state of the model, the optimizer, the scheduler and the scaler is written once. Models that differ
-    between ranks, as between two averages of `LocalSGD` or in a pipeline, need `models_differ=True`. Each rank's state
-    is then saved, and resuming requires the same number of ranks. The same holds, with a warning, if only another part
-    differs. Buffers, such as running statistics, may differ without this restriction. A model under `fully_shard`
-    resumes on any number of ranks, all of which must see the folder. A model or optimizer with the methods of `Sharded`
-    is saved by shard, and also resumes on any number of ranks. The ranks of one node must name the same folder.
+    between ranks need `models_differ=True`, which `LocalSGD`, the other kinds of averaging and `Pipeline` imply. Each
+    rank's state is then saved, and resuming requires the same number of ranks. The same holds, with a warning, if only
+    another part differs. Buffers, such as running statistics, may differ without this restriction. A model under
+    `fully_shard` resumes on any number of ranks, all of which must see the folder. A model or optimizer with the
+    methods of `Sharded` is saved by shard, and also resumes on any number of ranks. The ranks of one node must name the
+    same folder.
 
     Pass several optimizers, schedulers or scalers as a list or a dict. With `share_frozen`, parameters that need no
     gradient are left out of model.pt, and the folder's checkpoints share one file of them while they do not change.
@@ -174,7 +175,8 @@ def _start_saving(
         parts = named_parts(parts)
     require_equal(wire, "step and keep", (step, keep), CheckpointError)
     require_equal(wire, "share_frozen and way to save", (bool(share_frozen), background), CheckpointError)
-    require_equal(wire, "models_differ", bool(models_differ), CheckpointError)
+    models_differ = bool(models_differ) or is_per_rank(model)
+    require_equal(wire, "models_differ", models_differ, CheckpointError)
     _require_one_folder_per_node(wire, ranks.nodes, folder)
     with raise_on_all_ranks(wire, CheckpointError):
         user_state = {name: plain(value, name, table.reference) for name, value in user_state.items()}

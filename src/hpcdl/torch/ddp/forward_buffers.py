@@ -8,9 +8,11 @@ from contextlib import contextmanager, nullcontext
 import torch
 from torch import Tensor, nn
 
+from hpcdl.diagnostics.missed_reduction import LONE_PASS
+from hpcdl.errors import RankEndedError
 from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.ddp.reducer import Reducer
-from hpcdl.torch.ddp.status import Status
+from hpcdl.torch.ddp.status import GlobalStatus, Status
 from hpcdl.torch.norm import SyncBatchNorm
 from hpcdl.torch.objects import tensor_problem
 from hpcdl.torch.private import in_backward, in_trace, in_transform, outside_modes
@@ -56,11 +58,21 @@ class ForwardBuffers:
     def _may_read_buffers(self) -> bool:
         """Return whether the module has other buffers than the statistics of normalisation layers that train."""
         buffers = self._wrapped.buffers()
-        if not buffers:
-            return False
-        norms = [layer for layer in self._wrapped.layers() if type(layer) in NORMS and layer.training]
+        layers = self._wrapped.layers()
+        norms = [layer for layer in layers if type(layer) in NORMS and layer.training] if buffers else []
         unread = {id(layer._buffers.get(name)) for layer in norms for name in STATISTICS}
-        return not unread.issuperset(map(id, buffers))
+        if not unread.issuperset(map(id, buffers)):
+            return True
+        return any(layer._non_persistent_buffers_set for layer in layers) and self._has_cache()
+
+    def _has_cache(self) -> bool:
+        """Return whether the module has a place for a cache. Even None counts: another rank may have filled it."""
+        names = {
+            f"{path}.{name}".lstrip(".")
+            for path, layer in self._wrapped.module.named_modules()
+            for name in layer._non_persistent_buffers_set
+        }
+        return not names.issubset(self._wrapped.ignored)
 
     def _before_evaluating(self) -> None:
         """Copy the buffers. torch broadcasts now, and not before the next training pass; but this rank may be alone."""
@@ -81,9 +93,21 @@ class ForwardBuffers:
         with outside_modes():
             has_evaluated = bool(self._before_evaluation)
             status = Status(forward=True, evaluated=has_evaluated, buffers=reducer.buffers.checksum())
-            global_status = reducer.exchange_status(status)
+            global_status = self._exchange(status)
             with self._as_before_evaluation() if global_status.lowest.evaluated else nullcontext():
                 reducer.broadcast_buffers(global_status)
+
+    def _exchange(self, status: Status) -> GlobalStatus:
+        """Exchange the status. If another rank does not come, the error or the stall report names the remedy."""
+        control = self._reducer.control
+        control.begins_pass = True
+        try:
+            return self._reducer.exchange_status(status)
+        except RankEndedError as error:
+            error.add_note(f"If that rank has finished its work: call {LONE_PASS}")
+            raise
+        finally:
+            control.begins_pass = False
 
     @contextmanager
     def _as_before_evaluation(self) -> Iterator[None]:

@@ -20,6 +20,7 @@ from hpcdl.arrays.device import HOST, Device, device_of
 from hpcdl.compress.guards import UpdateGuard, guard_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
+from hpcdl.torch.checkpoint.attached import declare_per_rank
 from hpcdl.torch.ddp.buckets import MIB
 from hpcdl.torch.meshes import group_mesh
 from hpcdl.torch.pipeline.link import Link, Message, Packed, pack
@@ -272,6 +273,7 @@ class Pipeline:
         for each in cuts if parts > 1 else ():  # so that all ranks refuse what one of them would have to
             split_plan(each, parts, tied)
         self.stage = cuts[mesh.stage]
+        declare_per_rank(self.stage)
         self._guard = guard_updates(UpdateGuard, self.compression, self.stage)
         self.stage_of = [number for number, each in enumerate(cuts) for _ in each]
         """The stage of each layer."""

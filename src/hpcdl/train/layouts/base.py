@@ -75,9 +75,6 @@ class Layout:
         """Run a micro-batch forward and backward, as `Strategy.backward` describes."""
         return Strategy.backward(self.strategy, micro, samples, before_backward)
 
-    def end_step(self) -> None:
-        """Finish a step, after the update."""
-
     def loss_terms(self, is_applied: bool) -> dict[str, float]:
         """Return this rank's sums of the other entries of a loss dict in this step."""
         terms = self.strategy.loss.terms.take()
