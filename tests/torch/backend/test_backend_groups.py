@@ -13,6 +13,8 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 import torch.distributed as dist  # noqa: E402
 from torch import ones  # noqa: E402
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh  # noqa: E402
+from torch.distributed.tensor import DTensor, Partial  # noqa: E402
 
 from hpcdl.diagnostics import record  # noqa: E402
 from hpcdl.errors import RankEndedError  # noqa: E402
@@ -170,6 +172,16 @@ def test_a_split_group_has_the_ranks_in_the_given_order(world, comm, name):
         dist.all_gather(list(gathered.split(1)), torch.tensor([float(comm.rank)]), group=group)
         assert (gathered.tolist(), dist.get_rank(group)) == (given, given.index(comm.rank))
         dist.destroy_process_group(group)
+
+
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="this torch splits only groups that are bound to a GPU")
+@pytest.mark.parametrize("name", ["hpcdl", "gloo"])
+def test_a_mesh_works_over_a_split_group_and_beside_it(world, comm, name):
+    set_backend_name(world, dist.Backend(name))
+    group = dist.split_group(split_ranks=[[*range(comm.size)]])
+    beside = init_device_mesh("cpu", (1, comm.size), mesh_dim_names=("alone", "all"))
+    for mesh in DeviceMesh.from_group(group, "cpu"), beside["all"]:
+        assert DTensor.from_local(ones(1), mesh, [Partial()]).full_tensor().item() == comm.size
 
 
 @pytest.mark.parametrize("register", ["register_pre_hook", "register_post_hook"])

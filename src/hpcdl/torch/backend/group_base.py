@@ -189,7 +189,5 @@ class GroupBase(Base):
         group.setGroupDesc(group_desc or f"{self._desc}:split")
         return group
 
-    def perform_nocolor_split(self, device: object) -> None:
-        """Do nothing: only the members take part in making a group, and it connects them at once."""
-
-    eager_connect_single_device = perform_nocolor_split
+    def eager_connect_single_device(self, device: object) -> None:
+        """Do nothing: a group connects its members at once. torch calls this for `device_id=` if groups can split."""

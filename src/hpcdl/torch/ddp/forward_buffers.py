@@ -8,8 +8,6 @@ from contextlib import contextmanager, nullcontext
 import torch
 from torch import Tensor, nn
 
-from hpcdl.diagnostics.missed_reduction import LONE_PASS
-from hpcdl.errors import RankEndedError
 from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.status import GlobalStatus, Status
@@ -103,9 +101,6 @@ class ForwardBuffers:
         control.begins_pass = True
         try:
             return self._reducer.exchange_status(status)
-        except RankEndedError as error:
-            error.add_note(f"If that rank has finished its work: call {LONE_PASS}")
-            raise
         finally:
             control.begins_pass = False
 
