@@ -13,6 +13,7 @@ from torch.distributed.tensor import DTensor  # noqa: E402
 from training import build, make_run, noise, prattle, train  # noqa: E402
 
 from hpcdl.sgd import Pace, Pipeline, cut, layers, mesh_of, split  # noqa: E402
+from hpcdl.torch import load_checkpoint, save_checkpoint  # noqa: E402
 from hpcdl.train import Recipe, Run  # noqa: E402
 from hpcdl.train.config import PipelineConfig  # noqa: E402
 
@@ -78,6 +79,16 @@ def test_gradients_are_those_of_one_process(comm: MPI.Intracomm) -> None:
                 assert torch.allclose(result, alone(batch(mesh.replica)[0]), rtol=1e-12)
             else:
                 assert result is None
+
+
+def test_each_rank_saves_and_loads_its_own_stage(comm: MPI.Intracomm, folder: Path) -> None:
+    stage = Pipeline(network(), mesh_of(2, 1), loss=loss, micro_batches=2).stage
+    before = nn.utils.parameters_to_vector(stage.parameters())
+    save_checkpoint(folder, model=stage, comm=comm)
+    for parameter in stage.parameters():
+        nn.init.zeros_(parameter)
+    load_checkpoint(folder, model=stage, comm=comm)
+    assert nn.utils.parameters_to_vector(stage.parameters()).equal(before)
 
 
 def test_a_split_layer_is_on_all_ranks_in_parts(comm: MPI.Intracomm) -> None:

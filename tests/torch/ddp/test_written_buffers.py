@@ -153,6 +153,13 @@ def test_the_statistics_of_batch_normalisation_leave_a_training_pass_local(comm)
     assert same(comm, wrapper.module[1].running_mean)
 
 
+def test_the_statistics_of_a_frozen_layer_are_broadcast_before_they_are_read(comm):
+    norm = nn.BatchNorm1d(2).eval()
+    wrapper = DistributedDataParallel(nn.Sequential(nn.Linear(3, 2), norm), comm)
+    norm.running_mean.fill_(comm.rank)
+    assert same(comm, wrapper(torch.ones(2, 3)).detach())
+
+
 def test_a_rank_that_has_joined_takes_part_in_the_broadcast(comm):
     model = Model()
     wrapper, optimizer = DistributedDataParallel(model, comm), torch.optim.SGD(model.parameters(), 0.1)
