@@ -160,6 +160,17 @@ def test_the_statistics_of_a_frozen_layer_are_broadcast_before_they_are_read(com
     assert same(comm, wrapper(torch.ones(2, 3)).detach())
 
 
+def test_any_reduction_ends_an_accumulation(comm):
+    model = Model()
+    wrapper = DistributedDataParallel(model, comm)
+    with wrapper.no_sync():
+        loss_of(wrapper).backward()
+    wrapper.reducer.reduce()
+    model.scale.fill_(2 + comm.rank)
+    loss_of(wrapper)
+    assert model.scale.tolist() == [2] * 4
+
+
 def test_a_rank_that_has_joined_takes_part_in_the_broadcast(comm):
     model = Model()
     wrapper, optimizer = DistributedDataParallel(model, comm), torch.optim.SGD(model.parameters(), 0.1)

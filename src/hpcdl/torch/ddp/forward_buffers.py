@@ -57,10 +57,11 @@ class ForwardBuffers:
         """Return whether the module has other buffers than the statistics of normalisation layers that train."""
         buffers = self._wrapped.buffers()
         layers = self._wrapped.layers()
-        norms = [layer for layer in layers if type(layer) in NORMS and layer.training] if buffers else []
-        unread = {id(layer._buffers.get(name)) for layer in norms for name in STATISTICS}
-        if not unread.issuperset(map(id, buffers)):
-            return True
+        if buffers:
+            norms = [layer for layer in layers if type(layer) in NORMS and layer.training]
+            unread = {id(layer._buffers.get(name)) for layer in norms for name in STATISTICS}
+            if not unread.issuperset(map(id, buffers)):
+                return True
         return any(layer._non_persistent_buffers_set for layer in layers) and self._has_cache()
 
     def _has_cache(self) -> bool:
