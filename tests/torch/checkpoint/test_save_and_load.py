@@ -1,5 +1,6 @@
 """A checkpoint is loaded whole or not at all, by all ranks alike, and the training goes on as if nothing had been."""
 
+import copy
 import errno
 import os
 import pickle
@@ -150,12 +151,14 @@ def test_ranks_that_differ_go_on_each_from_its_own(comm: MPI.Intracomm, folder: 
 
     *_, whole = train(*range(9))
     parts, extra, _ = train(*range(6))
-    said = refusal(comm, save_checkpoint, folder, **parts, extra=extra)
+    undeclared = copy.deepcopy(parts["model"])  # which no averaging knows
+    said = refusal(comm, save_checkpoint, folder, model=undeclared)
     what = "differs between ranks: rank 1 has float32 (3, 3)" if stages else "on rank 1 is not bitwise equal"
     assert f"pass models_differ=True: 'weight' {what}" in said
     assert not folder.exists()
     comm.Barrier()
-    save_checkpoint(folder, **parts, extra=extra, comm=comm, models_differ=True)
+    save_checkpoint(folder, model=undeclared, comm=comm, models_differ=True)
+    save_checkpoint(folder, **parts, extra=extra, comm=comm)
     assert train(*range(6, 9))[-1] == whole
     said = refusal(comm, load_checkpoint, folder, model=parts["model"], per_rank=False)
     assert "each rank has saved its own model: start as many ranks" in said
