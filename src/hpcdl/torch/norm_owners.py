@@ -6,6 +6,7 @@ a process group. That includes the layers of a frozen backbone or a teacher, whi
 
 from __future__ import annotations
 
+import gc
 from functools import cache, wraps
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
@@ -46,18 +47,22 @@ def _wrap_forward() -> None:
 
 @never_traced
 def _synchronise_caller(layer: nn.SyncBatchNorm) -> bool:
-    """Synchronise the running modules that have this layer, if an optimiser lives. Return whether one does."""
+    """Synchronise the running modules that have this layer, if an optimiser lives. Return whether it is now."""
     if not _communicators:
         return False
     callers = [frame.f_locals.get("self") for frame, _ in walk_stack(None)]
     modules = dict.fromkeys(caller for caller in reversed(callers) if isinstance(caller, nn.Module))
     outermost = next(module for module in modules if layer in module.modules())
-    synchronise_layers(outermost, _communicator_of(outermost))
+    if comms := _communicators_of(outermost):
+        synchronise_layers(outermost, comms[-1])
     return isinstance(layer, SyncBatchNorm)
 
 
-def _communicator_of(module: nn.Module) -> MPI.Comm | None:
-    """Return that of the newest optimiser with any of the module's parameters, or else that of the newest of all."""
+def _communicators_of(module: nn.Module) -> list[MPI.Comm | None]:
+    """Return those of the optimisers with any of the module's parameters, or else those of all; the newest last."""
     parameters = set(module.parameters())
     comms = [comm for optimizer, comm in _communicators.items() if not parameters.isdisjoint(parameters_of(optimizer))]
-    return (comms or [*_communicators.values()])[-1]
+    if comms:
+        return comms
+    gc.collect()  # a dropped optimiser that one rank has not freed yet must not make the layer collective there
+    return [*_communicators.values()]

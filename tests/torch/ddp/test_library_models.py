@@ -4,6 +4,7 @@ import copy
 import gc
 import pickle
 import threading
+from weakref import WeakKeyDictionary
 
 import pytest
 from mpi4py import MPI
@@ -284,6 +285,13 @@ def assert_trains_as_one_process(model, plain, comm, call=None):
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
 
 
+@pytest.fixture
+def no_optimisers(monkeypatch):
+    """Forget the optimisers that other tests have left, under which torch's SyncBatchNorm would not be local."""
+    monkeypatch.setattr("hpcdl.torch.norm_owners._communicators", WeakKeyDictionary())
+
+
+@pytest.mark.usefixtures("no_optimisers")
 @pytest.mark.parametrize(
     "kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated, FrozenByHand, Logging, OverPixels]
 )
@@ -459,6 +467,18 @@ def test_an_optimiser_synchronises_a_backbone_that_has_none_of_its_parameters(co
     plain(whole)
     backbone(share)
     torch.testing.assert_close(backbone.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
+
+
+@pytest.mark.usefixtures("no_optimisers")
+def test_a_dropped_optimiser_synchronises_nothing_even_before_it_is_freed(comm, request):
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    cycle = [DistributedOptimizer(torch.optim.SGD(nn.Linear(2, 2).parameters(), 0.1), comm=comm)]
+    cycle.append(cycle)
+    del cycle
+    layer = nn.SyncBatchNorm(2)
+    layer(torch.randn(3, 2))
+    assert type(layer) is nn.SyncBatchNorm
 
 
 def test_torchs_layer_takes_the_communicator_of_the_optimiser_that_trains_its_model(comm):
