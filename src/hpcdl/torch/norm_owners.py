@@ -1,11 +1,12 @@
 """Synchronises torch's nn.SyncBatchNorm under an optimiser that reduces the gradients, but has no model.
 
-An optimiser knows only its parameters. So a layer is synchronised when it first trains, if it has one of them, or a
-module that is calling it has. That includes layers that are frozen or have no parameters.
+An optimiser knows only its parameters. So every such layer is synchronised when it first trains, as it would be under
+a process group. That includes the layers of a frozen backbone or a teacher, which have none of those parameters.
 """
 
 from __future__ import annotations
 
+import gc
 from functools import cache, wraps
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
@@ -25,7 +26,7 @@ _communicators: WeakKeyDictionary[Optimizer, MPI.Comm | None] = WeakKeyDictionar
 
 
 def synchronise_owners(optimizer: Optimizer, comm: MPI.Comm | None) -> None:
-    """Synchronise the layers over `comm` in each module that trains with any of this optimiser's parameters."""
+    """Synchronise the layers that train while this optimiser lives: over `comm`, unless they are another's."""
     _wrap_forward()
     _communicators[optimizer] = comm
 
@@ -46,15 +47,22 @@ def _wrap_forward() -> None:
 
 @never_traced
 def _synchronise_caller(layer: nn.SyncBatchNorm) -> bool:
-    """Synchronise the outermost running module that has this layer and an optimiser. Return whether there is one."""
+    """Synchronise the running modules that have this layer, if an optimiser lives. Return whether it is now."""
+    if not _communicators:
+        return False
     callers = [frame.f_locals.get("self") for frame, _ in walk_stack(None)]
     modules = dict.fromkeys(caller for caller in reversed(callers) if isinstance(caller, nn.Module))
-    for module in modules:
-        if layer not in module.modules():
-            continue
-        parameters = set(module.parameters())
-        for optimizer, comm in reversed([*_communicators.items()]):
-            if not parameters.isdisjoint(parameters_of(optimizer)):
-                synchronise_layers(module, comm)
-                return isinstance(layer, SyncBatchNorm)
-    return False
+    outermost = next(module for module in modules if layer in module.modules())
+    if comms := _communicators_of(outermost):
+        synchronise_layers(outermost, comms[-1])
+    return isinstance(layer, SyncBatchNorm)
+
+
+def _communicators_of(module: nn.Module) -> list[MPI.Comm | None]:
+    """Return those of the optimisers with any of the module's parameters, or else those of all; the newest last."""
+    parameters = set(module.parameters())
+    comms = [comm for optimizer, comm in _communicators.items() if not parameters.isdisjoint(parameters_of(optimizer))]
+    if comms:
+        return comms
+    gc.collect()  # a dropped optimiser that one rank has not freed yet must not make the layer collective there
+    return [*_communicators.values()]
