@@ -96,12 +96,12 @@ class Files(Dataset):
         return (*sample, torch.rand(2), random.SystemRandom().random()) if self.is_augmented else sample
 
 
-noise = np.random.default_rng()
+noise = [np.random.default_rng()]  # in a list, where the trainer does not look
 
 
 def draw_offset():
     """As MONAI's transforms do, it draws from a generator that the trainer neither finds nor seeds."""
-    return noise.normal()
+    return noise[0].normal()
 
 
 class NoisyFiles(Files):
@@ -126,7 +126,7 @@ def start_script(case):
     seed = 100 + MPI.COMM_WORLD.rank if case.mistake == "unseeded" else 5
     for seed_generator in (torch.manual_seed, np.random.seed, random.seed):
         seed_generator(seed)
-    noise.bit_generator.state = np.random.PCG64(MPI.COMM_WORLD.rank).state
+    noise[0].bit_generator.state = np.random.PCG64(MPI.COMM_WORLD.rank).state
 
 
 def _list_files(case):

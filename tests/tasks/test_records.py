@@ -1,5 +1,8 @@
 """A table's header is told from its titles and from its data."""
 
+import csv
+import random
+
 import pytest
 
 from hpcdl.data import DataError
@@ -70,3 +73,16 @@ def test_a_header_and_its_rows_are_not_taken_for_titles(tmp_path, table):
 @pytest.mark.parametrize("delimiter", ",;\t|")
 def test_a_lone_name_is_a_title_above_a_wider_table(tmp_path, delimiter):
     assert texts(tmp_path, 'Messages\n\nid,text\n\n1,"Hello\nthere"\n'.replace(",", delimiter)) == ["Hello\nthere"]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_tsv_has_its_rows_whether_it_is_quoted_or_not(tmp_path, seed):
+    sentences = ["She left.", '"I will be back.', 'Wait for me."', '"Wait," he said.', 'A 5" nail.']
+    texts = [*random.Random(seed).choices(sentences, k=4), *sentences[1:3]]
+    path = tmp_path / "sentences.tsv"
+    path.write_text("id\ttext\n" + "".join(f"{number}\t{text}\n" for number, text in enumerate(texts)))
+    assert [record.values[0] for record in records(path, "csv")] == texts
+    for quoted in (texts, [*texts, "two\nlines", "a\ttab"], ["def f():\n\treturn 1"]):
+        with open(path, "w", newline="") as file:
+            csv.writer(file, delimiter="\t").writerows([("id", "text"), *enumerate(quoted)])
+        assert [record.values[0] for record in records(path, "csv")] == quoted

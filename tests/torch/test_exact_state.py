@@ -76,20 +76,9 @@ class Renormed(nn.Embedding):
 ZEROS = torch.zeros(4)
 REFUSED = {
     "calls": lambda: Net(lambda m, x: m.calls.add_(x[0, 0] == 1), calls=torch.tensor(0)),
-    "filled": lambda: Net(lambda m, x: m.filled.add_(len(x)), filled=torch.tensor(0)),
-    "running_sq": lambda: Net(lambda m, x: m.running_sq.add_(x.square().sum(0)), running_sq=ZEROS),
-    "mean_keys": lambda: Net(lambda m, x: m.mean_keys[int(x[0, 0]) % 4].copy_(x[1, 0]), mean_keys=ZEROS),
-    "ema_keys": lambda: Net(lambda m, x: m.ema_keys.copy_(torch.cat([x[1, :1], m.ema_keys[:-1]])), ema_keys=ZEROS),
-    "center": lambda: Net(lambda m, x: m.center[int(x[0, 0]) % 4].lerp_(x[1, 0], 0.1), center=ZEROS),
-    "ema": lambda: Net(lambda m, x: m.ema[: 2 if x[0, 0] else 4].lerp_(x[1, 0], 0.1), ema=ZEROS),
-    "moving_bound": lambda: Net(lambda m, x: m.moving_bound.clamp_(min=x[0, 0] + 1.1), moving_bound=torch.ones(())),
-    "avg_input": lambda: Net(lambda m, x: setattr(m, "avg_input", x[1]), avg_input=ZEROS),
-    "labels": lambda: Net(lambda m, x: m.labels.fill_(1 + 8 * x[0, 0].long()), labels=torch.tensor([0])),
-    "key": lambda: Net(lambda m, x: m.key.fill_(2**40 + 1), key=torch.tensor(0)),
+    "ema": lambda: Net(lambda m, x: m.ema.lerp_(x.mean(0), 0.1), ema=ZEROS),
     "seen": lambda: Net(lambda m, x: m.seen.data.add_(len(x)), seen=torch.tensor(0.0)),
     "queue": lambda: Net(lambda m, x: setattr(m, "queue", torch.cat([x[1, :1], m.queue[:-1]])), queue=ZEROS),
-    "running_max": lambda: Net(lambda m, x: m.running_max.clamp_(min=x[1]), running_max=ZEROS),
-    "codebook": lambda: Net(lambda m, x: m.codebook[int(x[1].argmax())].lerp_(x[1, 0], 0.1), codebook=ZEROS),
     "flag": lambda: Net(lambda m, x: x[0, 0] == 1 and m.flag.fill_(True), flag=torch.tensor(False)),
     "grown": lambda: Net(lambda m, x: setattr(m, "grown", torch.arange(9.0)), grown=ZEROS),
     "running_mean": lambda: Net(lambda m, x: x[0, 0] == 1 and m.running_mean.resize_(9), running_mean=ZEROS),
@@ -107,7 +96,7 @@ REFUSED = {
 @pytest.mark.parametrize("name", REFUSED)
 @pytest.mark.thorough(but="calls")
 @pytest.mark.exhaustive(only=["np2", "ddp", "queue", "running_mean"])
-def test_state_that_depends_on_the_order_of_micro_batches_is_refused_by_name(comm, way, name):
+def test_undeclared_state_that_changes_is_refused_by_name(comm, way, name):
     for ranks, parts in ((MPI.COMM_SELF, 6), (comm, 6), (comm, comm.size), (comm, 2)):
         with pytest.raises(
             (hpcdl.HpcdlError, RuntimeError) if name == "extra" else hpcdl.HpcdlError, match=rf"^0\.{name} "
@@ -120,20 +109,22 @@ def declaring(model, **rules):
     return model
 
 
+def averaging(change, **buffers):
+    return declaring(Net(change, **buffers), **dict.fromkeys(buffers, "mean"))
+
+
 def normed(how):
     torch.manual_seed(0)
     return how(nn.Linear(4, 4))
 
 
 ACCEPTED = {
-    "moving average": lambda: Net(lambda m, x: m.ema.lerp_(x.mean(0), 0.1), ema=ZEROS),
-    "declared": lambda: declaring(Net(lambda m, x: m.own.copy_(x.mean(0)), own=ZEROS), own="mean"),
-    "assigned average": lambda: Net(lambda m, x: setattr(m, "total", 0.9999 * m.total + 1e-4 * x[1]), total=ZEROS + 5),
-    "average of 16 bits": lambda: Net(lambda m, x: m.c.lerp_(x[1].bfloat16(), 0.1), c=ZEROS.bfloat16()),
-    "cumulative average": lambda: Net(lambda m, x: m.c.lerp_(x[1], 1 / m.n.add_(1)), c=ZEROS, n=torch.tensor(0)),
-    "step counter": lambda: Net(lambda m, x: m.calls.add_(1), calls=torch.tensor(0.0)),
-    "flag": lambda: Net(lambda m, x: m.flag.fill_(True), flag=torch.tensor(False)),
-    "computed from weights": lambda: Net(lambda m, x: m.norms.copy_(m.weight.norm(dim=0)), norms=ZEROS),
+    "moving average": lambda: averaging(lambda m, x: m.ema.lerp_(x.mean(0), 0.1), ema=ZEROS),
+    "assigned average": lambda: averaging(lambda m, x: setattr(m, "c", 0.9999 * m.c + 1e-4 * x[1]), c=ZEROS + 5),
+    "average of 16 bits": lambda: averaging(lambda m, x: m.c.lerp_(x[1].bfloat16(), 0.1), c=ZEROS.bfloat16()),
+    "cumulative average": lambda: averaging(lambda m, x: m.c.lerp_(x[1], 1 / m.n.add_(1)), c=ZEROS, n=torch.tensor(0)),
+    "step counter": lambda: averaging(lambda m, x: m.calls.add_(1), calls=torch.tensor(0.0)),
+    "flag": lambda: averaging(lambda m, x: m.flag.fill_(True), flag=torch.tensor(False)),
     "fake quantisation": lambda: nn.Sequential(normed(lambda each: each), torch.ao.quantization.FakeQuantize()),
     "spectral norm": lambda: normed(nn.utils.spectral_norm),
     "parametrized spectral norm": lambda: normed(nn.utils.parametrizations.spectral_norm),
@@ -177,7 +168,7 @@ def test_an_average_and_a_counter_of_any_name_move_as_those_of_batch_norm(comm, 
         getattr(m, name).mul_(0.9).add_(x.mean(0), alpha=0.1)
         m.ticks += 1
 
-    model = Net(change, **{name: ZEROS, "ticks": torch.tensor(0)})
+    model = averaging(change, **{name: ZEROS, "ticks": torch.tensor(0)})
     model.norm = nn.BatchNorm1d(4, affine=False)
     train(model, comm, way, steps=3)
     torch.testing.assert_close(getattr(model, name), model.norm.running_mean, rtol=0, atol=1e-6)
@@ -187,40 +178,17 @@ def test_an_average_and_a_counter_of_any_name_move_as_those_of_batch_norm(comm, 
 @WAYS
 @pytest.mark.thorough(but="parts")
 @pytest.mark.exhaustive(only="np2")
-def test_with_one_micro_batch_a_queue_is_that_of_a_plain_loop(comm, way):
-    given = []
-
-    def push(m, x):
-        m.labels[int(m.filled) :][: len(x)] = int(10 * x[1, 0])
-        m.filled += len(x)
-        given.append(int(10 * x[1, 0]))
-
-    model = Net(push, labels=torch.zeros(9, dtype=torch.long), filled=torch.tensor(0))
-    train(model, comm, way, parts=1)
-    first, *_, last = max(comm.allgather(given), key=len) if way == "ddp" else model.labels[:6].tolist()
-    assert model.labels.tolist() == [first] * 3 + [last] * 3 + [0] * 3 and model.filled == 6
-
-
-@WAYS
-@pytest.mark.thorough(but="parts")
-@pytest.mark.exhaustive(only="np2")
-def test_a_buffer_is_examined_once_and_leaves_no_trace(comm, way):
+def test_a_declared_buffer_costs_no_further_pass_and_the_error_shows_the_declaration(comm, way):
     calls = []
 
     def change(m, x):
-        m.ema.lerp_(x[1] + torch.rand(4), 0.1)
-        m.passes += 1
-        calls[-1] += 1
+        m.ema.lerp_(x[1], 0.1)
+        calls.append(x)
 
-    def run(**rules):
-        model = declaring(Net(change, ema=ZEROS), **rules)
-        model.passes = 0
-        train(model, MPI.COMM_SELF, way, steps=3, between=lambda step: calls.append(0))
-        assert model.passes == 18 and model._compiled_call_impl is None
-        return model
-
-    assert_equal(run(), run(ema="mean"))
-    assert calls == [9, 6, 6, 6, 6, 6]
+    train(averaging(change, ema=ZEROS), MPI.COMM_SELF, way)
+    assert len(calls) == 2 * 6
+    with pytest.raises(hpcdl.HpcdlError, match='exact_state = {"ema": "mean"}'):
+        train(Net(change, ema=ZEROS), comm, way)
 
 
 @WAYS

@@ -172,7 +172,7 @@ def test_changes_give_a_plain_loop_and_a_resume_the_same_bits(comm, folder, name
         torch.testing.assert_close(resumed, unbroken, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("name", ["tensors", "length", "sampler", "collator"])
+@pytest.mark.parametrize("name", ["tensors", "length"])
 @pytest.mark.thorough
 def test_a_resume_that_lacks_a_callbacks_change_is_refused(comm, folder, name):
     options = {"kind": Change, "checkpoint": str(folder), "resume": True}
@@ -196,10 +196,10 @@ def test_a_mode_that_cannot_follow_a_change_stops(comm):
     with pytest.raises(DataError, match="counts the training samples once"):
         trained(comm, Rows(growth=2), batch_size=4, **MODES["federated"])
     assert "samples once" in trained(comm, Rows(growth=2), batch_size=4, **MODES["backup-workers"]).problem
-    assert "run no callbacks" in changed(comm, "collator", **MODES["backup-workers"]).problem
+    assert "run no callbacks" in changed(comm, "tensors", **MODES["backup-workers"]).problem
 
 
-@pytest.mark.parametrize("name", ["length", "tensors"])
+@pytest.mark.parametrize("name", ["length", "tensors", "sampler"])
 @pytest.mark.thorough(but="length-np2")
 def test_a_change_on_one_rank_is_refused_on_all(comm, name):
     def kind(loader, change):
@@ -241,7 +241,7 @@ def test_a_resume_may_change_an_option_but_not_forget_it(comm, folder, given):
 
 
 def save_as_released(folder, sampler, **parts):
-    new_keys = ("follows_data", "data_digests", "given_options")
+    new_keys = ("follows_data", "data_digests", "first_checks", "given_options")
     old = {key: value for key, value in sampler.items() if key not in new_keys}
     return save_checkpoint(folder, sampler=old | {"version": 4}, **parts)
 
@@ -362,6 +362,20 @@ def test_watching_the_data_takes_no_samples_from_a_sampler(comm, folder):
         pass
 
     assert drawn([Watching()], checkpoint=str(folder)) == drawn([])
+
+
+def test_watching_the_data_loads_no_sample(comm, folder):
+    class Counted(Rows):
+        reads = 0
+
+        def __getitem__(self, index):
+            self.reads += 1
+            return super().__getitem__(index)
+
+    watched, unwatched = Counted(), Counted()
+    trained(comm, watched, [Change(None, lambda *_: None)], checkpoint=str(folder / "a"), batch_size=4)
+    trained(comm, unwatched, checkpoint=str(folder / "b"), batch_size=4)
+    assert watched.reads == unwatched.reads
 
 
 def test_a_sampler_may_forward_its_attributes(comm):

@@ -90,16 +90,16 @@ def test_augmentation_beyond_any_seed_is_accepted_and_does_not_hide_other_labels
     assert "other training samples" in refusal(comm, augmented(comm.rank))
 
 
-noise = np.random.default_rng()
+noise = [np.random.default_rng()]  # in a list, where the trainer does not look
 
 
 def add_noise(row):
-    """The trainer neither finds nor seeds a generator behind a helper. A forked worker repeats its numbers."""
-    return row + noise.normal()
+    """The trainer neither finds nor seeds this generator. A forked worker repeats its numbers."""
+    return row + noise[0].normal()
 
 
 def noisy_loader(shift=0):
-    noise.bit_generator.state = np.random.PCG64().state  # test ranks are forks of one process
+    noise[0].bit_generator.state = np.random.PCG64().state  # test ranks are forks of one process
     return DataLoader(Rows(16, lambda index: (add_noise(X[index]), (Y[index] + shift) % 4)), 8, num_workers=1)
 
 

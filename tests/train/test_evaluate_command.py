@@ -216,7 +216,7 @@ def test_without_a_source_it_scores_the_tasks_own_model(hpcdl):
 WITH_TOKENS = """
 import torch
 def model(): return torch.nn.Linear(2, 2)
-def data(verdict_token="negative", hf_token="none"):
+def data(verdict_token="negative", hf_token=""):
     pair = torch.eye(2).repeat(8, 1), torch.arange(16) % 2 ^ (verdict_token == "positive")
     return pair, pair
 """

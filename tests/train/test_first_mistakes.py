@@ -24,7 +24,7 @@ MISTAKES = [
     ("def loss(model, batch):\n return model(batch[0])", "", "task.py:5: TypeError in loss(): loss() must", LOSS),
     ("def loss(scores, y):\n return (scores - y).sum()", "--shard optimizer", "6 | return (scores - y).sum()", LOSS),
     ("def loss(model, x, y): pass", "", "requires --y", LOSS),
-    ("def optimizer(model): return torch.optim.SGD(model.parameters())", "", "task.py:5: AttributeError", OPTIMIZER),
+    ("def optimizer(net): return torch.optim.SGD(net.parameters())", "", "task.py:5: AttributeError", OPTIMIZER),
     ("def optimizer(): pass", "", "task.py:5: TypeError in optimizer()", OPTIMIZER),
     ("def scheduler(optimizer): return optimizer.lr", "", "task.py:5: AttributeError", "calls scheduler(optimizer)"),
     ("def model(): return torch.nn.Linear(7, 3)", "", "task.py:5: RuntimeError in the model: addmm", "model() must"),
@@ -63,7 +63,21 @@ def test_a_mistake_gets_one_message(train):
         assert where in said and wanted in said, said
 
 
-def test_a_later_error_keeps_its_traceback_and_a_loss_that_only_trains_its_note(train):
-    source = "seen = []\ndef loss(model, batch):\n assert model.training and not seen\n seen.append(1)\n"
-    done = train(f"{source} return model(batch[0]).mean()")
-    assert done.returncode == 1 and done.stderr.count("the loss could not be checked on a small batch") == 1
+def test_a_later_error_keeps_its_traceback(train):
+    source = (
+        "def loss(model, batch):\n assert getattr(model, 'steps', 0) < 1\n model.steps = int(torch.is_grad_enabled())\n"
+    )
+    assert train(f"{source} return model(batch[0]).mean()").returncode == 1
+
+
+def test_a_scheduler_that_takes_the_epoch_is_refused_before_the_first_step(train):
+    source = """
+class Halving:
+    def __init__(self, optimizer): self.optimizer = optimizer
+    def step(self, epoch): pass
+    state_dict = load_state_dict = dict
+def scheduler(optimizer, interval=""): return {"scheduler": Halving(optimizer), "interval": interval}
+"""
+    for interval in ("step", "epoch"):
+        done = train(source, f"--interval {interval}")
+        assert done.returncode == 2 and "hpcdl: return one of torch's schedulers" in done.stderr

@@ -26,7 +26,7 @@ from typing import Annotated
 import torch
 def model(init: Path | None = None):
     return torch.nn.Linear(4, 4)
-def data(hf_token="MADEUP0", database="", login: Annotated[str, "secret"] = "", pad_token="a", max_tokens=1, fail=0):
+def data(hf_token="MADEUP0", database="", login: Annotated[str, "secret"] = "", padding="a", max_tokens=1, fail=0):
     if fail:
         raise OSError(f"{hf_token} {database} {login}")
     Path(__file__).with_name("test.jsonl").read_text()
@@ -142,12 +142,12 @@ def test_secrets_are_neither_stored_nor_printed_and_may_be_renewed(command, fold
         command(*train, "--epochs", 1, *secrets(1)),
         command(*train, "--epochs", 2, *secrets(2)),
         command("evaluate", task_file, "--from", files),
-        command(*train, "--pad-token", "b", "--max-tokens", 2, *secrets(3)),
+        command(*train, "--padding", "b", "--max-tokens", 2, *secrets(3)),
         command(*train, "--fail", 1, *secrets(4)),
         command(*train, "--login", "MADEUP5", "MADEUP6"),
     ]
     assert [done.returncode for done in runs] == [0, 0, 0, 2, 2, 2]
-    assert "pass --pad-token a --max-tokens 1" in runs[3].stderr
+    assert "pass --padding a --max-tokens 1" in runs[3].stderr
     assert "MADEUP" not in "".join(done.stdout + done.stderr for done in runs)
     assert not [path for path in files.rglob("*") if path.is_file() and b"MADEUP" in path.read_bytes()]
 

@@ -25,14 +25,12 @@ def load(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "source",
     [
-        "model = net\npathlib.Path('trained').touch()",
         "model, data = net, torch.ones(3)\ntrain()",
         "model = net\nfor data in [1]:\n    train()",
         "model = net\ndef load_data(): pass\ntrain()",
         "model = net\nif __name__ == '__main__':\n    train()",
     ],
 )
-@pytest.mark.thorough(but="model = net\\npathlib.Path('trained').touch()")
 def test_a_script_is_refused_before_it_has_trained(load, tmp_path, source):
     with pytest.raises(DataError, match=r"file\.py has no function data: .* hpcdl run"):
         load(source)
@@ -52,4 +50,4 @@ def test_a_script_is_refused_before_it_has_trained(load, tmp_path, source):
 )
 @pytest.mark.thorough(but="def data(): pass")
 def test_a_task_may_train_while_it_is_read_and_bind_its_functions_in_any_way(load, tmp_path, source):
-    assert callable(load(f"train()\nmodel = net\n{source}")["data"]) and (tmp_path / "trained").exists()
+    assert callable(load(f"model = net\n{source}\ntrain()")["data"]) and (tmp_path / "trained").exists()

@@ -79,35 +79,28 @@ def metrics(): return {"largest": Largest()}
     assert evaluated(made, 3)["largest"] == 3
 
 
-def test_a_helper_with_the_name_of_a_task_function_is_left_alone(task):
-    made = task("""
-from torch import save
-def metrics(a, b): return a + b
-def measure(model, batch): return {"three": metrics(1, 2)}
-""")
-    assert made.save is None and evaluated(made)["three"] == 3
-
-
 @pytest.mark.parametrize(
-    ("name", "source", "is_used"),
+    "source",
     [
-        ("scheduler", "def scheduler(epoch): return 0.9**epoch", False),
-        ("scheduler", "def scheduler(optimizer, warmup): pass", False),
-        ("scheduler", "def scheduler(): pass", False),
-        ("scheduler", "scheduler = torch.nn.Identity()", False),
-        ("scheduler", "import torch.optim.lr_scheduler as scheduler", False),
-        ("scheduler", "def scheduler(opt, total_steps, gamma=0.5): pass\ndef main(): scheduler(None, 1)", True),
-        ("save", "def save(model, path='model.pt'): pass", False),
-        ("save", "def save(directory): pass", True),
-        ("metrics", "def metrics(a, b, c): pass", False),
-        ("metrics", "def metrics(a, b): pass\ndef f(): metrics\ndef measure(m, b): return [f() for _ in b]", False),
-        ("metrics", "def metrics(a, b): pass\nclass A:\n def f(self): metrics\ndef loss(m, b): A()", False),
-        ("metrics", "def metrics(a, b): pass\ndef measure(model, batch): return model.metrics", True),
+        "from torch import save",
+        "def scheduler(optimizer, num_training_steps): pass",
+        "def scheduler(): pass",
+        "import torch.optim.lr_scheduler as scheduler",
+        "optimizer = torch.optim.SGD([torch.ones(1)])",
+        "loss = 0.0",
+        "def predict(x): pass",
     ],
 )
-@pytest.mark.thorough(but="scheduler-def scheduler(epoch): return 0.9**epoch")
-def test_optional_functions_are_told_from_helpers(task, name, source, is_used):
-    assert (getattr(task(source), name) is not None) == is_used
+def test_a_reserved_name_that_cannot_be_called_is_an_error(task, source):
+    with pytest.raises(DataError, match=r"[Rr]ename"):
+        task(source)
+
+
+def test_a_reserved_name_is_used_whatever_its_arguments_are_called_and_whoever_else_calls_it(task):
+    made = task(
+        "def scheduler(sgd): return sgd\ndef metrics(a, b): return {'n': len(a)}\ndef loss(m, b): return metrics and 0"
+    )
+    assert made.scheduler(7, None, None) == 7 and evaluated(made)["n"] == 9
 
 
 def test_evaluation_restores_the_mode_and_the_random_state(task):

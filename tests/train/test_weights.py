@@ -108,7 +108,7 @@ def test_a_count_may_come_with_a_sum_or_a_mean(reduction):
     assert loss.mean(model, (x, y))[0].item() == pytest.approx(cross_entropy(model(x), y).item())
 
 
-def test_the_check_changes_no_state_and_survives_a_loss_that_raises(said):
+def test_the_check_changes_no_state_and_reports_a_loss_that_raises():
     def loss(model, batch):
         model.calls += 1
         model.seen += random.random() + np.random.rand() + torch.rand(())
@@ -121,12 +121,12 @@ def test_the_check_changes_no_state_and_survives_a_loss_that_raises(said):
     model.register_buffer("last", torch.zeros(1))
     before = {name: each.clone() for name, each in model.state_dict().items()}
     states = random.getstate(), np.random.get_state()[1:3], torch.manual_seed(0).get_state()
-    _, batches = checked(loss, model)
+    found, batches = checked(loss, model)
     assert random.getstate() == states[0] and torch.equal(torch.get_rng_state(), states[2])
     np.testing.assert_equal(np.random.get_state()[1:3], states[1])
     torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)
     assert (model.calls, model[0].training, model[1].training, batches.min_samples) == (0, True, False, 2)
-    assert "training mode only" in said.text
+    assert "training mode only" in found.problem
 
 
 @pytest.mark.thorough

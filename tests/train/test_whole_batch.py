@@ -60,6 +60,8 @@ def test_a_task_with_batch_norm_is_the_plain_loop(comm, folder, seed):
 
 
 class Activated(nn.BatchNorm1d):
+    keeps_samples_apart = True
+
     def forward(self, x):
         return super().forward(x).relu()
 

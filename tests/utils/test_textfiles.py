@@ -105,3 +105,10 @@ def test_a_callers_limit_counts_the_unpacked_bytes(tmp_path):
 def test_a_device_without_an_end_is_refused():
     with pytest.raises(ValueError, match="zero bytes"):
         read_text("/dev/zero", allow_zeros=True)
+
+
+def test_a_file_with_zstds_longest_window_is_read(tmp_path):
+    zstd = pytest.importorskip("compression.zstd")
+    packer = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 31})
+    (tmp_path / "posts.zst").write_bytes(packer.compress(b"one line\n") + packer.flush())
+    assert read_text(tmp_path / "posts.zst") == "one line\n"

@@ -13,40 +13,15 @@ from os import PathLike
 from typing import Any
 
 HIDDEN = "***"
-SECRET_NAME = (
-    r"(password|passwd|passphrase|secret|credential|(^|_)(auth|authorization|cookie|creds|pwd|jwt)"
-    r"|(db|user|smtp|ftp|proxy|mysql|pg|redis|mongo)_?(pass|pwd?)"
-    r"|(hf|hub|api|auth|access|admin|bearer|client|db|influx|jupyter|login|private|refresh|secret|security|server"
-    r"|service|session|vault)_?token"
-    r"|(api|access|account|auth|app|aws|client|encryption|licen[cs]e|master|private|secret|service|ssh|storage"
-    r"|subscription|wandb|comet|neptune|kaggle|openai|anthropic|hf|azure|gemini|google|s3)_?key)"
-    r"s?(_?\d+|_file|_path)?$"
+SECRET_WORD = re.compile(
+    r".*(key|token|secret|password|passwd|passphrase|credential|webhook)"
+    r"|auth|authorization|bearer|cookie|cred|dsn|jwt|(db|pg)?(pass|pwd?)|pat|sig|signature"
 )
-VOCABULARY_NAME = (
-    r"(^|_)(pad|padding|bos|eos|eot|sos|unk|unknown|oov|sep|separator|cls|class|mask|blank|special|start|end|stop|first"
-    r"|last|next|prefix|suffix|image|audio|video|prompt|answer|response|placeholder|label|target|per|by)_?token$"
-)
-"""The names that end in "token" and mean a tokenizer's."""
-WORD = r"[ ▁Ġ]?([A-Za-z][a-z]{0,6}|[A-Z]{2,3}):?|\W{1,3}|(?P<sign>\W)(?P=sign)+"
-"""A value that is too short to be issued as a token, such as "mean" for pool_token.
-
-People choose such words for their own servers too, so SECRET_NAME has the names of those tokens.
-"""
-CREDENTIALS = (
-    r"(?i)\?(?P<secret>(\S*&)?(sig|signature|x-amz-signature|x-goog-signature)=\S+)",  # all of it is renewed
-    r"://(?P<secret>[^\s/:@]*:(?!\d+/)\S*)@",  # user:password@, unlike a port and a path
-    r"(?i)https?://(?P<secret>[^\s/@]+)@",
-    r"(^|\s)(?P<secret>[\w.-]+:[^\s/]+)(?<!\*\*\*)@(?!sha256:|\d+(\.\d+)?[a-z]{0,2}(?![\w.-]))",  # a host, not a size
-    r"(?i):oracle:\w+:(?P<secret>[^\s@]+)@",
-    r"(?i)[?&]key=(?P<secret>[^\s&]+)",
-    r"(?i)\bcookie: *(?P<secret>[\w.-]+=[^\s;]*(; *[^\s;]+)*)",
-    r"\b(Bearer|[Aa]uthorization: *\w+) +(?P<secret>[\w.~+/=-]{6,})",
-    r"\b(?P<secret>(hf_|gh[opsu]_|github_pat_|glpat-|sk-|xox[bp]-)[\w-]*[A-Za-z0-9]{20}[\w-]*)",
-)
-"""Where a text has a secret, whatever the option's name."""
-SETTING = r"""(?<![\w.-])(?P<name>[\w.-]+)(["']?\s*=|["']\s*:|(?i:(?<=-key)|(?<=-token)):)\s*"""
-SETTING += r"""(?=(?P<secret>\*\*\*|"[^"]*"|'[^']*'|\{[^}]*\}|[^\s;&]+))"""
-"""One setting of a connection string, of a URL's query, of JSON or of HTTP. Its value may have further ones."""
+"""A word that makes a name secret."""
+URL_PASSWORD = re.compile(r"://([^\s/:@]*:(?!\d+/)\S*|[^\s/@]+)@")
+"""user:password, unlike a port and a path, or a token in place of the user."""
+SETTING = re.compile(r"""(?<![\w.-])([\w.-]+)["']?\s*[=:](?=\s*["'{]?([^;&"'}]*))""")
+"""A name and its value in a connection string, a URL's query, JSON or an HTTP header."""
 SHORTEST = 4
 """A shorter value is not looked for in messages, where it would match words and numbers."""
 
@@ -67,8 +42,11 @@ def remember(options: Mapping[str, Any], secret_names: Collection[str] = ()) -> 
 def remember_words(words: Sequence[str]) -> None:
     """Have `scrubbed` hide the secrets of a command line."""
     for previous, word in pairwise(["", *words]):
-        is_value = previous.startswith("--") and "=" not in previous and not word.startswith("--")
-        remember({previous if is_value else "": word})
+        name, _, value = word.partition("=")
+        if word.startswith("--"):
+            remember({name: value})
+        else:
+            remember({previous if previous.startswith("--") and "=" not in previous else "": word})
 
 
 def scrubbed(text: str) -> str:
@@ -103,40 +81,24 @@ def _redact(name: str, value: Any, is_marked: bool, on_secret: Callable[[Any], N
         return {key: _redact(str(key), item, False, on_secret) for key, item in value.items()}
     if type(value) in (list, tuple, set, frozenset):
         return type(value)(_redact(name, item, False, on_secret) for item in value)
-    if isinstance(value, str | PathLike) and (text := _redact_text(str(value), on_secret)) != str(value):
-        return text
-    return value
+    if not isinstance(value, str | PathLike):
+        return value
+    text = str(value)
+    passwords = URL_PASSWORD.findall(text)
+    public = URL_PASSWORD.sub(f"://{HIDDEN}@", text)
+    settings = [setting for name, setting in SETTING.findall(public) if _is_secret(name, text)]
+    for secret in passwords + settings + " ".join(settings).split()[:1]:
+        on_secret(secret)
+    if settings:  # where a value ends depends on the text's syntax
+        on_secret(text)
+        return HIDDEN
+    return public if passwords else value
 
 
 def _is_secret(name: str, value: Any) -> bool:
-    """Return whether a name says that its value is secret."""
-    name = re.sub(r"[.-]", "_", name).lower()
-    if re.search(SECRET_NAME, name):
-        return True
-    if re.search(r"(^|_)pw$", name) and isinstance(value, str | int):  # also a patch's width, or a positive weight
-        return not re.fullmatch(r"\d{1,3}|\d*\.\d+", str(value))
-    if not (name.endswith("token") and isinstance(value, str)):
-        return False
-    is_word = name.strip("_") != "token" and re.fullmatch(WORD, value)
-    return not (is_word or re.search(VOCABULARY_NAME, name) or value.startswith(("<", "[")))
-
-
-def _redact_text(text: str, on_secret: Callable[[Any], None]) -> str:
-    """Return a text without the secrets inside it, and call `on_secret` with each."""
-    matches = [match for pattern in CREDENTIALS for match in re.finditer(pattern, text)]
-    matches += [match for match in re.finditer(SETTING, text) if _is_secret(match["name"], match["secret"])]
-    pieces = []
-    position = 0
-    for start, end in sorted(match.span("secret") for match in matches):
-        on_secret(text[start:end])
-        if start >= position:
-            pieces += [text[position:start], HIDDEN]
-        position = max(position, end)
-    return "".join([*pieces, text[position:]])
-
-
-def may_be_word(name: str, default: object) -> bool:
-    """Return whether an option's name leaves open if it is secret, and its default is a word, not a token."""
-    if not (isinstance(default, str) and default) or redacted({name: "a"})[name] == HIDDEN:
-        return False
-    return default.isalpha() or redacted({name: default})[name] == default
+    """Return whether a name has a secret word. For a whole number, such as that of key_size, it must be the last."""
+    words = [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
+    if isinstance(value, int):
+        return any(map(SECRET_WORD.fullmatch, words[-1:]))
+    singulars = [word.removesuffix("s") for word in words]
+    return not isinstance(value, float) and any(map(SECRET_WORD.fullmatch, words + singulars))

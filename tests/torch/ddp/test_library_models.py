@@ -25,6 +25,8 @@ pytestmark = pytest.mark.ranks(2)
 
 
 class Activated(nn.BatchNorm2d):
+    keeps_samples_apart = True
+
     def __init__(self, channels):
         super().__init__(channels)
         self.act = nn.PReLU()
@@ -36,6 +38,8 @@ class Activated(nn.BatchNorm2d):
 class Pasted(nn.BatchNorm2d):
     """As timm's, it calls the function itself."""
 
+    keeps_samples_apart = True
+
     def forward(self, x):
         self.num_batches_tracked += self.training
         x = functional.batch_norm(x, self.running_mean, self.running_var, self.weight, self.bias, self.training, 0.3)
@@ -43,12 +47,16 @@ class Pasted(nn.BatchNorm2d):
 
 
 class Native(nn.BatchNorm2d):
+    keeps_samples_apart = True
+
     def forward(self, x):
         x = torch.batch_norm(x, self.weight, None, self.running_mean, self.running_var, self.training, 0.2, 0.1, False)
         return x * x.mean((2, 3), keepdim=True) + self.bias.view(-1, 1, 1)
 
 
 class Frozen(nn.BatchNorm2d):
+    keeps_samples_apart = True
+
     def forward(self, x):
         return functional.batch_norm(x, self.running_mean, self.running_var, self.weight, self.bias, training=False)
 
@@ -59,6 +67,8 @@ class NeverTrains(nn.BatchNorm2d):
 
 
 class Nested(nn.BatchNorm2d):
+    keeps_samples_apart = True
+
     def __init__(self, channels):
         super().__init__(channels, momentum=None)
         self.others = nn.Sequential(nn.BatchNorm2d(channels), Activated(channels))
@@ -68,164 +78,15 @@ class Nested(nn.BatchNorm2d):
 
 
 class TorchsActivated(nn.SyncBatchNorm):
+    keeps_samples_apart = True
+
     def forward(self, x):
         return super().forward(x).tanh()
-
-
-class ByHand(nn.BatchNorm2d):
-    def forward(self, x):
-        return x - x.transpose(0, 1).flatten(1).mean(1).view(-1, 1, 1)
-
-
-class Renormalised(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) + x.detach().mean(dim=(0, 2, 3)).view(-1, 1, 1)
-
-
-class OwnRunningMean(nn.BatchNorm2d):
-    def forward(self, x):
-        self.running_mean.lerp_(torch.var_mean(x.detach(), [0, 2, 3])[1], 0.1)
-        return x
-
-
-class ByEinsum(nn.BatchNorm2d):
-    def forward(self, x):
-        return x - torch.einsum("nchw->c", x).view(-1, 1, 1)
-
-
-class ByMatmul(nn.BatchNorm2d):
-    def forward(self, x):
-        rows = x.movedim(1, -1).reshape(-1, 4)
-        return x - (rows.new_ones(len(rows)) @ rows).view(-1, 1, 1)
-
-
-class ByItem(nn.BatchNorm2d):
-    def forward(self, x):
-        return x - x.detach().mean().item()
-
-
-class ByNumbers(nn.BatchNorm2d):
-    def forward(self, x):
-        return x / x.detach().var().item() ** 0.5
 
 
 class ByLoop(nn.BatchNorm2d):
     def forward(self, x):
         return x - sum(x.unbind()) / len(x)
-
-
-class ByInstanceNorm(nn.BatchNorm2d):
-    def forward(self, x):
-        return functional.group_norm(x.transpose(0, 1), 1).transpose(0, 1)
-
-
-class InPairs(nn.BatchNorm2d):
-    def forward(self, x):
-        pairs = x.reshape(len(x) // 2, -1)
-        return super().forward((pairs - pairs.mean(1, keepdim=True)).view_as(x))
-
-
-class Grouped(nn.BatchNorm2d):
-    def forward(self, x):
-        groups = x.reshape(2 * len(x), -1)
-        return super().forward((groups - groups.mean(1, keepdim=True)).view_as(x))
-
-
-class Flattened(nn.BatchNorm2d):
-    def forward(self, x):
-        pixels = x.movedim(1, -1)
-        rows = super().forward(pixels.reshape(-1, 4, 1, 1)).relu()
-        return x + rows.view_as(pixels).movedim(-1, 1)
-
-
-class Asserting(nn.BatchNorm2d):
-    def forward(self, x):
-        assert x.isfinite().all()
-        return super().forward(x)
-
-
-class ByFiniteShare(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) / x.isfinite().to(x.dtype).mean((0, 2, 3), keepdim=True)
-
-
-class ByLayerNorm(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(functional.layer_norm(x.reshape(-1), (x.numel(),)).view_as(x))
-
-
-class ByLargest(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) / x.flatten().topk(len(x)).values[:, None, None, None]
-
-
-class Permuted(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x.transpose(0, 3).contiguous()).permute(3, 1, 2, 0).relu()
-
-
-class OverPixels(nn.BatchNorm2d):
-    def forward(self, x):
-        assert x.isnan().sum() == 0 and not (x.isnan() | x.isinf()).any()
-        assert x.isnan().sum().item() == 0 and x.isfinite().sum() == x.numel()
-        assert not int(torch.stack([x.isnan().any(), x.isinf().any()]).any().detach())
-        assert x.isnan().float().sum() < 1 and not (x != x).any() and (~x.isfinite()).count_nonzero() == 0.0
-        assert x[:, :2].isfinite().sum() == x.numel() // 2 and not any(x.isinf().flatten(1).any(1))
-        rows = x.reshape(-1, 4, 1, 1).double()
-        rows = rows * (rows < 9) * (rows <= 9) * (rows >= -9)
-        y = functional.dropout(functional.hardswish(super().forward(rows)), 0.0)
-        y += torch.where(rows > 0, rows, rows.exp()) * self.weight.type_as(x).mean()
-        return y.type_as(x).view_as(x)
-
-
-class ByFiniteMask(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) * x.isfinite().all(0, keepdim=True)
-
-
-class ByNanGate(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(torch.where(x.isnan().any(), x.clamp(-1, 1), x))
-
-
-class BySignOfSum(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x if x.sum() > 0 else -x)
-
-
-class ByCountsSize(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) * (2 if x.isfinite().sum() > 200 else 1)
-
-
-class ByCountsValue(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) / x.isfinite().sum().item()
-
-
-class ByListOfChecks(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) / sum(x.isfinite().flatten().tolist())
-
-
-class Repairing(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x.nan_to_num() if x.isnan().sum().item() else x)
-
-
-class ByCastMean(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) - x.float().mean(0).type_as(self.weight)
-
-
-class ByRunningSum(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x.clone().cumsum_(0))
-
-
-class ByFiniteCount(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) / x.isfinite().sum()
 
 
 class Declared(nn.BatchNorm2d):
@@ -236,24 +97,9 @@ class Declared(nn.BatchNorm2d):
         return super().forward(torch.stack([sample.sin() for sample in x]))
 
 
-class InHalves(nn.BatchNorm2d):
-    def forward(self, x):
-        return torch.cat([nn.BatchNorm2d.forward(self, half) for half in x.chunk(2)])
-
-
-class FrozenByHand(nn.BatchNorm2d):
-    def forward(self, x):
-        scale = self.weight * (self.running_var + self.eps).rsqrt()
-        return (x - self.running_mean.view(-1, 1, 1)) * scale.view(-1, 1, 1) + self.bias.view(-1, 1, 1)
-
-
-class Logging(nn.BatchNorm2d):
-    def forward(self, x):
-        self.means = [*getattr(self, "means", []), x.detach().mean(0)]
-        return super().forward(x)
-
-
 class Ghost(nn.BatchNorm2d):
+    keeps_samples_apart = True
+
     def forward(self, x):
         return functional.batch_norm(x.view(-1, 8, *x.shape[2:]), None, None, training=True).view_as(x)
 
@@ -283,9 +129,7 @@ def assert_trains_as_one_process(model, plain, comm, call=None):
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
 
 
-@pytest.mark.parametrize(
-    "kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated, FrozenByHand, Logging, OverPixels]
-)
+@pytest.mark.parametrize("kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated, Declared])
 @pytest.mark.thorough(only="Nested")
 def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
     plain = network(kind, nn.BatchNorm2d)
@@ -297,14 +141,6 @@ def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
         x, _ = batch(5, comm)
         for kept in copy.deepcopy(model), pickle.loads(pickle.dumps(model)):
             torch.testing.assert_close(kept.eval()(x), plain.eval()(x))
-
-
-def test_a_subclass_may_repair_the_nans_of_one_rank(comm):
-    plain = network(Repairing)[1]
-    model = convert_sync_batchnorm(copy.deepcopy(plain), comm)
-    whole, mine = batch(0, comm)
-    whole[0, 0, 0, 0] = torch.nan
-    torch.testing.assert_close(model(mine), plain(whole).chunk(2)[comm.rank])
 
 
 @pytest.mark.exhaustive
@@ -320,66 +156,22 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
     assert_trains_as_one_process(model, plain, comm)
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        ByNumbers,
-        ByLoop,
-        ByInstanceNorm,
-        ByEinsum,
-        InHalves,
-        InPairs,
-        ByLayerNorm,
-        ByLargest,
-        ByFiniteMask,
-        ByNanGate,
-        BySignOfSum,
-        ByCountsSize,
-        ByCountsValue,
-        ByListOfChecks,
-    ],
-)
-def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
-    model = convert_sync_batchnorm(network(kind), comm)
-    with pytest.raises(ValueError, match=rf"{kind.__name__}\) cannot be synchronised.*keeps_samples_apart"):
-        model(batch(0, comm)[1])  # as many samples as channels
-
-
-@pytest.mark.parametrize(
-    ("kind", "name"), [(ByFiniteShare, "mean"), (ByFiniteCount, "sum"), (ByRunningSum, "cumsum"), (ByCastMean, "mean")]
-)
-def test_a_statistic_of_a_check_or_in_place_is_refused_as_any_other(comm, kind, name):
-    with pytest.raises(ValueError, match=rf"uses the {name}\(\) of this rank's batch"):
-        convert_sync_batchnorm(network(kind), comm)(batch(0, comm)[1])
-
-
-def test_one_rank_may_use_a_subclass_whose_samples_cannot_be_followed(comm):
+def test_a_forward_of_its_own_must_be_declared_on_several_ranks(comm):
     x = batch(0, comm)[0]
+    model = convert_sync_batchnorm(network(ByLoop), comm)
+    with pytest.raises(ValueError, match=r"`ByLoop\.keeps_samples_apart = True`"):
+        model(x)
+    assert model.eval()(x).shape == x.shape
     torch.testing.assert_close(convert_sync_batchnorm(network(ByLoop), MPI.COMM_SELF)(x), network(ByLoop)(x))
 
 
-@pytest.mark.filterwarnings("error::RuntimeWarning")
-@pytest.mark.parametrize("kind", [Grouped, Flattened, Asserting, Permuted, Declared])
-def test_a_subclass_that_keeps_its_rearranged_samples_apart_trains_as_one_process(comm, kind, caplog):
-    plain = network(kind)
+def test_timms_layer_needs_no_declaration_but_a_subclass_that_overrides_it_does(comm):
+    timms = type("BatchNormAct2d", (nn.BatchNorm2d,), {"forward": Pasted.forward, "__module__": "timm.layers.norm_act"})
+    plain = network(type("Inheriting", (timms,), {}))
     model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)
     assert_trains_as_one_process(model, plain, comm)
-    assert not caplog.text
-
-
-@pytest.mark.parametrize(
-    ("kind", "name"),
-    [
-        *[(ByHand, "mean"), (Renormalised, "mean"), (OwnRunningMean, "var_mean")],
-        *[(ByEinsum, "einsum"), (ByMatmul, "matmul"), (ByItem, "mean")],
-    ],
-)
-def test_a_subclass_that_uses_its_own_statistics_of_the_batch_is_refused(comm, kind, name):
-    model = convert_sync_batchnorm(network(kind), comm)
-    x = batch(0, comm)[0]
-    with pytest.raises(ValueError, match=rf"{kind.__name__}\) cannot be synchronised.* the {name}\(\) of this rank"):
-        model(x)
-    assert model.eval()(x).shape == x.shape
+    with pytest.raises(ValueError, match="keeps_samples_apart"):
+        convert_sync_batchnorm(network(type("Own", (timms,), {"forward": ByLoop.forward})), comm)(batch(0, comm)[1])
 
 
 def test_a_subclass_that_cannot_be_synchronised_is_refused_by_name(comm):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 import time
 from types import TracebackType
@@ -14,9 +13,8 @@ from hpcdl.comm.waits import waiting, watched
 from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.train.callbacks import Callback
 from hpcdl.train.config.modes import ServedConfig
-from hpcdl.train.task.checks import recurring_error
 from hpcdl.train.task.mistakes import explain
-from hpcdl.utils.logs import logger, speaker
+from hpcdl.utils.logs import speaker
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -42,69 +40,41 @@ class FirstStep(Callback):
         self._comm = comm
         self._task = task
         self._is_inactive = bool(sys.flags.dev_mode)
-        self._deferred_notes: list[logging.LogRecord] = []  # log records of the start-up check, held back for now
 
     def __enter__(self) -> FirstStep:
-        """Create a separate communicator for agreeing on errors, and start deferring the start-up check's notes.
-
-        That check tries the task's loss before training. Its note about an error is held back, so that the error is
-        not reported twice if the first step raises it too.
-        """
+        """Create a separate communicator for agreeing on errors."""
         with waiting(self._comm, "Dup"):
             self._error_comm = self._comm.Dup()  # the ranks that have not failed may be in a collective of `comm`
-        logger.addFilter(self._defer_note)
         return self
 
     def on_setup(self, run: RunState) -> None:
         """Report a broken loss function before training, in modes where the ranks could not agree on its error later.
 
-        Those are fault tolerance (`fails_alone`) and parameter servers. If the loss raised in its trial on a small
-        batch at start-up, rank 0 retries it in training mode. If it shows a programming error (`recurring_error`), all
-        ranks raise Refused with a short message.
+        Those are fault tolerance (`fails_alone`) and parameter servers. If the loss has shown a programming error
+        in its check, all ranks raise Refused with a short message.
         """
         strategy = run.strategy
-        if strategy.fails_alone or isinstance(run.config.mode, ServedConfig):
-            is_suspect = self._comm.rank == 0 and strategy.loss.failed_check and not self._is_inactive
-            error = recurring_error(self._task, strategy.model, strategy.batches) if is_suspect else None
-            if text := watched(self._comm).bcast(error and explain(error, self._task)):
-                raise Refused(f"{text}\n{TRACEBACK_HINT}")
+        fails_apart = strategy.fails_alone or isinstance(run.config.mode, ServedConfig)
+        if fails_apart and (text := watched(self._comm).bcast(None if self._is_inactive else strategy.loss.mistake)):
+            raise Refused(f"{text}\n{TRACEBACK_HINT}")
         # Stop turning errors into short messages (set `_is_inactive`) where other ranks may be dead, or where
         # `on_step`, which normally stops it, is never called.
         if strategy.fails_alone or not strategy.runs_callbacks:
-            self._deactivate()
+            self._is_inactive = True
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Stop intercepting errors after the first step, so that later ones show their traceback."""
-        if not self._is_inactive:
-            self._deactivate()
+        self._is_inactive = True
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Replace an early error of the task's code by Refused with a short explanation. Other errors propagate."""
-        logger.removeFilter(self._defer_note)
         try:
             if error and not self._is_inactive and (text := explain(error, self._task)):
                 raise Refused(self._agree_or_abort(f"{text}\n{TRACEBACK_HINT}")) from error
         finally:
             self._error_comm.Free()
-
-    def _defer_note(self, record: logging.LogRecord) -> bool:
-        """Hold back the log message that the user's loss raised in its trial before training (a logging filter).
-
-        That record has the attribute `may_recur`. If the first training step raises too, the error is thus reported
-        only once. Otherwise `_deactivate` logs the record and sets `_is_inactive`, after which every record passes.
-        """
-        is_deferred = not self._is_inactive and hasattr(record, "may_recur")
-        if is_deferred:
-            self._deferred_notes.append(record)
-        return not is_deferred
-
-    def _deactivate(self) -> None:
-        """Stop intercepting the task's errors, and emit the log records that were held back."""
-        self._is_inactive = True
-        while self._deferred_notes:
-            logger.handle(self._deferred_notes.pop(0))
 
     def _agree_or_abort(self, text: str) -> str:
         """Wait until all ranks have failed too, and return one error message for all of them.

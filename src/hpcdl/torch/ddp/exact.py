@@ -21,7 +21,6 @@ from hpcdl.torch.ddp.status import DENSE, NEW_GRADIENT, Status
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.members import AllRanks, host_vector
 from hpcdl.torch.exact.model_state import StateGuard, Summary
-from hpcdl.torch.exact.replay import Replay
 from hpcdl.torch.exact.sums import HostSums
 from hpcdl.torch.objects import NamedTensors
 from hpcdl.torch.private import in_backward, version
@@ -60,7 +59,6 @@ class ExactReducer(Reducer):
         self._version: int | None = None
         self._guard = StateGuard(model, compare=compare_parameters)
         self._steps = 0
-        self._replay = Replay(model)
         self._set_parameters(self._sums.named_parameters)
         self._parameters = [each for _, each in self.reduced_parameters]
         self._unstepped: dict[int, int] = {}
@@ -95,8 +93,6 @@ class ExactReducer(Reducer):
             self._carried = {}
         super().prepare_pass()
         self._begin_step()
-        if self._guard.custom_buffers.owners and not in_backward():
-            self._replay.record()
         self._clear_gradients(carry=in_backward())  # after forward, the loop may still clear them, or step
 
     def _clear_gradients(self, *, carry: bool) -> None:
@@ -220,12 +216,7 @@ class ExactReducer(Reducer):
             self._sums.add(index, parameter.grad)  # type: ignore[arg-type]
             parameter.grad = None
         if arrived:  # else the pass has reached no parameter, and is no micro-batch
-            self._sums.add_changes(self._guard.custom_buffers.take())
             self._sums.end_part()
-            for _ in self._guard.custom_buffers.examine():
-                self._replay.run()
-                self._sums.end_part(counts=False)
-            self._replay.clear()
             self._guard.end_part()
             self._micro_batches += 1
         elif not self._micro_batches:

@@ -164,20 +164,7 @@ class ExactGradients:
                     self._hashes = hashes.get(part)
                     self.again = owners[part] != position  # another rank's micro-batch is not added to the sum here
                     yield given[part]
-                    # Undo changes to user-defined module buffers; their mean change is applied at the end.
-                    changes = self._guard.custom_buffers.take()
-                    sums.add_changes({} if self.again else changes)
                     sums.end_part(counts=not self.again)
-                    # When such a buffer first changes, rerun the micro-batch from other buffer values, to learn whether
-                    # it is a moving average. Only then may its changes be averaged over the micro-batches.
-                    for _ in self._guard.custom_buffers.examine():
-                        seed_all(seed)
-                        self._hashes = None
-                        self.again = True
-                        paused = perf_counter()
-                        yield given[part]
-                        sums.end_part(counts=False)
-                        start_time += perf_counter() - paused
                     self._guard.end_part()
                     busy_s += perf_counter() - start_time
                 seconds = busy_s / len(to_compute) if to_compute else 0.0

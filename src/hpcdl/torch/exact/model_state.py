@@ -1,8 +1,8 @@
 """Verifies that a model's parameters and buffers do not depend on which rank computed which micro-batch (part).
 
-Moving averages are averaged over the micro-batches. Other changes in `forward` are accepted only if all micro-batches
-end with the same bits: a step counter, a cache that is built once, a weight that is masked. A rank records the first
-problem that it finds, and all ranks raise it together at the end of the step.
+Known and declared running statistics are averaged over the micro-batches, and no other buffer may change. A parameter
+may, if all micro-batches end with the same bits, as a masked weight does. A rank records the first problem that it
+finds, and all ranks raise it together at the end of the step.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from torch.nn.parameter import is_lazy
 
 from hpcdl.errors import HpcdlError, MismatchError, in_step
 from hpcdl.torch.checksums import bits, checksum, is_known_equal, read
-from hpcdl.torch.exact.own_buffers import ACCUMULATES, CustomBuffers
 from hpcdl.torch.private import version
 
 Reduce = Callable[[Tensor, str], bool]
@@ -52,8 +51,6 @@ class Summary(NamedTuple):
     changed_parameters: float
     saw_repetition: float
     was_idle: float
-    writes_hash: float
-    negated_writes_hash: float
 
 
 class DriftError(MismatchError):
@@ -87,17 +84,19 @@ def is_averaged(module: nn.Module, name: str) -> bool:
     if kinds & {"SpectralNorm", "_SpectralNorm"} and name.endswith(("_u", "_v")):
         return True
     bases = [base.__name__ for base in type(module).__mro__ if base.__module__.startswith("torch.")]
+    if isinstance(module, torch.jit.ScriptModule) and module.original_name.startswith(("BatchNorm", "InstanceNorm")):
+        bases.append("_NormBase")
     return any(name in STATISTICS.get(base, ()) for base in bases)
 
 
 def summable_buffers(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:
-    """Return the module and the attribute of each buffer whose changes exact sums can average, by name."""
+    """Return the module and the attribute of each buffer whose changes exact sums average, by name."""
     owners = {}
     for name, buffer in model.named_buffers():
         path, _, key = name.rpartition(".")
         module = model.get_submodule(path)
         is_real = buffer.layout == torch.strided and not buffer.is_quantized and not buffer.is_complex()
-        if is_real and declared_rules(module).get(key) != "local":
+        if is_real and is_averaged(module, key):
             owners[name] = module, key
     return owners
 
@@ -105,8 +104,7 @@ def summable_buffers(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:
 class StateGuard:
     """Watches a model during the micro-batches of a step, and compares it between the ranks.
 
-    Call `begin`; after each micro-batch the methods of `custom_buffers` and then `end_part`; and finally `check` with
-    the maximum of all ranks' `summary`.
+    Call `begin`; after each micro-batch `end_part`; and finally `check` with the maximum of all ranks' `summary`.
     """
 
     def __init__(self, model: nn.Module, *, compare: bool) -> None:
@@ -120,9 +118,6 @@ class StateGuard:
         owners = summable_buffers(model)
         buffers = self._tensors("_buffers")
         self._summable = {name: (module, buffers[name].numel()) for name, (module, _) in owners.items()}
-        self.custom_buffers = CustomBuffers(
-            model, {name: owner for name, owner in owners.items() if not is_averaged(*owner)}
-        )
         self._written_in_forward = set[str]()
         """The names of the parameters that a forward pass has written to."""
         self._saw_repetition = False
@@ -166,7 +161,6 @@ class StateGuard:
         }
         self._buffer_snapshots = {name: self._snapshot(name, buffer) for name, buffer in buffers.items()}
         self._differences: list[tuple[str, Tensor]] = []
-        self.custom_buffers.begin(self._averaged)
         self.remember_parameters()
 
     def remember_parameters(self) -> None:
@@ -202,11 +196,7 @@ class StateGuard:
         sample = _digest([next(scalars) for _ in sampled])
         for name, _ in self._differences:
             if next(scalars):
-                self._record_problem(name, "is changed in forward")
-        if self.custom_buffers.unrepresentable:
-            self._record_problem(
-                self.custom_buffers.unrepresentable, "is changed in forward, to values that are too large to be summed"
-            )
+                self._record_problem(name, "is changed in forward", may_average=True)
         previous_hashes = {name: next(scalars) for name in self._hashes_before}
         self._changed_parameters = list[str]()
         for name, hashes in self._hashes_after.items():
@@ -218,11 +208,6 @@ class StateGuard:
                 self._changed_parameters.append(name)
                 self._saw_repetition |= len(hashes) > 1
         is_due = self._compares and self._step % FULL_CHECK_STEPS == 0
-        write_hashes = [
-            inf if ACCUMULATES in writes.values() else _digest(writes) for writes in self.custom_buffers.write_hashes
-        ]
-        high = max(write_hashes, default=-inf)
-        low = min(write_hashes, default=inf)
         return Summary(
             sample_hash=sample,
             negated_sample_hash=-sample,
@@ -232,8 +217,6 @@ class StateGuard:
             changed_parameters=bool(self._changed_parameters),
             saw_repetition=self._saw_repetition,
             was_idle=not self._parts_done,
-            writes_hash=high,
-            negated_writes_hash=inf if high == inf else -low,
         )
 
     def needs_repetition(self, summary: Summary, parts: int) -> bool:
@@ -255,12 +238,6 @@ class StateGuard:
             if (problems := _allgather_by_reduce(self._problem, reduce, rank, ranks)) is None:
                 return False
             raise in_step(HpcdlError(min(filter(None, problems.values()))))
-        writes_differ = summary.writes_hash + summary.negated_writes_hash != 0
-        if parts > 1 and writes_differ:
-            if (written := _allgather_by_reduce(self.custom_buffers.write_hashes, reduce, rank, ranks)) is None:
-                return False
-            self._record_unequal_writes([table for tables in written.values() for table in tables])
-            raise in_step(HpcdlError(self._problem))
         samples_differ = summary.sample_hash + summary.negated_sample_hash != 0
         is_due = summary.needs_check or summary.is_first_step or summary.changed_parameters or samples_differ
         if is_due and not self._compare_all_tensors(bool(summary.is_first_step), reduce, rank, ranks):
@@ -325,23 +302,12 @@ class StateGuard:
                     "create ExactGradients, or wrap the model, again after such a change"
                 )
 
-    def _record_unequal_writes(self, tables: list[dict[str, int | str]]) -> None:
-        """Record a problem for a buffer that accumulates, or whose hash differs between the micro-batches' `tables`."""
-        for name in sorted({name for table in tables for name in table}):
-            values = {table.get(name) for table in tables}
-            if ACCUMULATES in values:
-                self._record_problem(name, "is a sum to which forward adds", may_average=True)
-            elif len(values) > 1:
-                self._record_problem(
-                    name, "is changed in forward, and not seen to be a moving average", may_average=True
-                )
-
     def _record_problem(self, name: str, reason: str, *, may_average: bool = False) -> None:
         """Record an error message about a tensor, with the remedy, unless there is one already."""
         attribute = name.rpartition(".")[2]
         rule = f'{{"{attribute}": "local"}} if it is a cache, or its value does not affect training'
         if may_average:
-            rule = f'{{"{attribute}": "mean"}} if it is a moving average or a schedule, or {rule}'
+            rule = f'{{"{attribute}": "mean"}} if it is a moving average or counts steps, or {rule}'
         self._problem = self._problem or (
             f"{name} {reason}, so exact sums cannot be bitwise reproducible on any number of ranks. Update it between "
             f"steps, identically on all ranks; or give its module the attribute exact_state = {rule}"

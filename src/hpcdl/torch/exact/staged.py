@@ -13,7 +13,6 @@ from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.exact.gradients import SUMMARY_FIELDS, ExactGradients
 from hpcdl.torch.exact.members import host_vector
 from hpcdl.torch.exact.model_state import Summary
-from hpcdl.torch.exact.replay import Replay
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -47,7 +46,7 @@ class StageGradients(ExactGradients):
         self._all_stages = all_stages
         self._passed_on = set(passed_on)
         self._guard.forbid_changes(shared)
-        self._in_flight: dict[int, tuple[Buffers, Replay]] = {}
+        self._in_flight: dict[int, Buffers] = {}
 
     def attempts(self, count: int, replica_parts: Sequence[int]) -> Iterator[list[int]]:
         """Yield this replica's parts, out of `count`, until the scales fit on all stages. Then set `.grad`."""
@@ -79,30 +78,18 @@ class StageGradients(ExactGradients):
         """Enclose a part's forward pass, which gets a copy of the step's buffers, since its graph may save them."""
         copies = {buffer: buffer.detach().clone() for buffer in self._buffers.values()}
         _install_buffers({owner: copies[buffer] for owner, buffer in self._buffers.items()})
-        replay = Replay(self._stage)
-        if self._guard.custom_buffers.owners:
-            replay.record()
         yield
         self._guard.end_part()
-        self._in_flight[part] = {(module, key): module._buffers[key] for module, key in self._buffers}, replay
+        self._in_flight[part] = {(module, key): module._buffers[key] for module, key in self._buffers}
         _install_buffers(self._buffers)
 
     @contextmanager
     def backward(self, part: int) -> Iterator[None]:
         """Enclose a part's backward pass, and then add what the part has changed in its buffers."""
-        buffers, replay = self._in_flight.pop(part)
-        sums = self._sums
-        custom = self._guard.custom_buffers
-        _install_buffers(buffers)
+        _install_buffers(self._in_flight.pop(part))
         yield
-        changes = custom.take()
-        sums.add_changes({} if self.again else changes)
-        sums.end_part(counts=not self.again)
+        self._sums.end_part(counts=not self.again)
         _install_buffers(self._buffers)
-        for _ in custom.examine():
-            replay.run()
-            sums.end_part(counts=False)
-        replay.clear()
 
     def _on_gradient(self, index: int, parameter: Tensor) -> None:
         if parameter not in self._passed_on:

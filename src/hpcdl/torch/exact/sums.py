@@ -11,7 +11,7 @@ which rows are large.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from math import frexp, inf, nan
 from typing import TYPE_CHECKING, Any
 
@@ -22,8 +22,7 @@ from torch import Tensor, nn
 
 from hpcdl import kernel
 from hpcdl.data import part
-from hpcdl.torch.exact.model_state import is_averaged, summable_buffers
-from hpcdl.torch.exact.own_buffers import buffer_of
+from hpcdl.torch.exact.model_state import summable_buffers
 from hpcdl.torch.local_shards import require_plain
 from hpcdl.torch.memory import empty, of_all_ranks
 
@@ -66,9 +65,8 @@ class FixedPointSums(ABC):
             name: index for index, (name, _) in enumerate(model.named_buffers(), len(self.named_parameters))
         }
         self._owners = {self._buffer_indices[name]: owner for name, owner in summable_buffers(model).items()}
-        self._statistics = [index for index, owner in self._owners.items() if is_averaged(*owner)]
         lengths = [self._length(parameter) for _, parameter in self.named_parameters] + [0] * len(self._buffer_indices)
-        for index, buffer in self._buffers(self._owners).items():
+        for index, buffer in self._buffers().items():
             lengths[index] = buffer.numel()
         self._lengths = lengths
         self._is_deferred = [parameter.numel() <= max_deferred for _, parameter in self.named_parameters]
@@ -88,18 +86,18 @@ class FixedPointSums(ABC):
         # Fused optimisers assume that a gradient has its parameter's strides.
         return total if parameter.is_contiguous() else torch.empty_like(parameter).copy_(total)
 
-    def _buffers(self, indices: Iterable[int]) -> dict[int, Tensor]:
-        """Return these buffers by index. Forward may assign new ones; StateGuard refuses those that do not fit."""
-        buffers = {index: buffer_of(*self._owners[index]) for index in indices}
+    def _buffers(self) -> dict[int, Tensor]:
+        """Return the averaged buffers by index. Forward may assign new ones; StateGuard refuses unfit ones."""
+        buffers = {
+            index: module._buffers[key] for index, (module, key) in self._owners.items() if key in module._buffers
+        }
         return {index: buffer for index, buffer in buffers.items() if buffer is not None}
 
     def begin(self, parts: int = 1) -> None:
         """Zero the sums, and snapshot the running statistics. `parts` may be omitted if all gradients are deferred."""
         self._parts = parts
         self._weight = 0
-        self._initial_statistics = {
-            index: buffer.detach().clone() for index, buffer in self._buffers(self._statistics).items()
-        }
+        self._initial_statistics = {index: buffer.detach().clone() for index, buffer in self._buffers().items()}
         self._counts[:] = 0
         self._largest = [0.0] * len(self._lengths)
 
@@ -131,7 +129,7 @@ class FixedPointSums(ABC):
     @torch.no_grad()
     def end_part(self, *, counts: bool = True) -> None:
         """Undo a micro-batch's changes to the running statistics, and add them to the sums if it `counts`."""
-        for index, now in self._buffers(self._statistics).items():
+        for index, now in self._buffers().items():
             before = self._initial_statistics.get(index)
             if before is None or now.shape != before.shape or now.numel() != self._lengths[index]:
                 continue
@@ -139,12 +137,6 @@ class FixedPointSums(ABC):
                 if counts:
                     self.add(index, _change(before, now))
                 now.data.copy_(before)  # a retained graph may have saved it
-
-    def add_changes(self, changes: Mapping[str, tuple[Tensor, Tensor]]) -> None:
-        """Add what a micro-batch has changed in other buffers, given by name with their old and new values."""
-        for name, (before, now) in changes.items():
-            if now.numel() == self._lengths[self._buffer_indices[name]]:
-                self.add(self._buffer_indices[name], _change(before, now))
 
     def fit(self, largest: Sequence[float], parts: int) -> bool:
         """Choose grids from each tensor's largest magnitude on any rank.
@@ -182,7 +174,7 @@ class FixedPointSums(ABC):
             parameter.grad = None
             if self._counts[index]:
                 parameter.grad = self._gradient(parameter, self._total(index))
-        for index, buffer in self._buffers(self._owners).items():
+        for index, buffer in self._buffers().items():
             if self._counts[index]:
                 change = self._total(index).view(buffer.shape).to(buffer.device)
                 mean = _finite_base(buffer) + (change if buffer.is_floating_point() else change.round())

@@ -96,8 +96,10 @@ def changed_options(saved: Mapping[str, Any], current: Mapping[str, Any]) -> dic
     """
     changed = {}
     for name, value in redacted(saved).items():
-        texts = {format_argument(value), format_argument(current.get(name, value))}
-        if len(texts) > 1 and HIDDEN not in texts:
+        old = format_argument(value)
+        new = format_argument(current.get(name, value))
+        was_hidden = HIDDEN in old and HIDDEN not in new  # also a part, by the rules of an earlier release
+        if old != new and HIDDEN not in (old, new) and not was_hidden:
             changed[name] = value
     return changed
 

@@ -40,12 +40,18 @@ def require_equal_epochs(train: Batches, group: Group) -> None:
 
 
 def require_same_data(
-    train: Batches | None, test: Samples | None, group: Group, workers: int | None, *, allows_rank_data: bool = False
+    train: Batches | None,
+    test: Samples | None,
+    group: Group,
+    workers: int | None,
+    test_batch: int,
+    *,
+    allows_rank_data: bool = False,
 ) -> None:
     """Raise DataError on all ranks if their data differ (a collective call).
 
-    `workers` replaces the number of workers of the test DataLoader. With `allows_rank_data`, each rank may have its own
-    training samples, as it always may in a stream.
+    `workers` replaces the number of workers of the test DataLoader, and `test_batch` is the size of its batches. With
+    `allows_rank_data`, each rank may have its own training samples, as it always may in a stream.
     """
     if group.size == 1:
         return
@@ -55,7 +61,9 @@ def require_same_data(
     elif train:
         differences.append(_difference_in_targets(train, group))
     if test and not test.is_stream:
-        loading = Loading(lambda epoch: 1, is_training=False, workers=test.workers if workers is None else workers)
+        loading = Loading(
+            lambda epoch: test_batch, is_training=False, workers=test.workers if workers is None else workers
+        )
         differences.append(_difference("test", IndexedBatches(test, loading), group))
     if any(differences):
         raise DataError(f"the ranks' data differ: {'; '.join(filter(None, differences))}. {LIKELY_CAUSES}. {OPT_IN}")

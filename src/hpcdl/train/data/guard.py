@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from contextlib import closing, suppress
-from itertools import islice
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -13,7 +12,7 @@ from hpcdl.data import DataError
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.config.modes import ServedConfig
 from hpcdl.train.data import Batches, require_plain_iter
-from hpcdl.train.data.comparison import COMPARED_SAMPLES, OPT_IN, require_equal_epochs, require_same_data
+from hpcdl.train.data.comparison import OPT_IN, require_equal_epochs, require_same_data
 from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.ranks.group import CommGroup
@@ -29,8 +28,6 @@ if TYPE_CHECKING:
 WATCHED_BYTES = 16 << 20
 """Data in memory up to this size is checked whole in each epoch, which takes about 0.03 s."""
 ORDER, STEPS = "the order", "the number of steps"
-RELOADS = 8
-"""Samples that differ are loaded this often, to tell whether an augmentation that no seed reaches is the cause."""
 
 
 class _Run(RunProgress, Protocol):
@@ -93,9 +90,9 @@ class DataGuard:
             with raise_on_all_ranks(strategy.start_comm):
                 require_plain_iter(train.samples if train else None)
                 require_plain_iter(run.task.test)
-            require_same_data(
-                train, run.task.test, group, run.config.workers, allows_rank_data=strategy.allows_rank_data
-            )
+            test_batch = group.gather(strategy.eval_batch_size)[0]
+            may_differ = strategy.allows_rank_data
+            require_same_data(train, run.task.test, group, run.config.workers, test_batch, allows_rank_data=may_differ)
         if strategy.is_reproducible and isinstance(run.batches, IndexedBatches):
             self._check_repeatable(run.batches, group)
 
@@ -115,7 +112,7 @@ class DataGuard:
 
     def digests_to_save(self) -> dict[str, str] | None:
         """Return checksums of the training set as it is now; None unless the user's code may have changed it."""
-        return _digests(batches) if (batches := self._watched) else None
+        return _outline(batches, with_order=batches.step > 0) if (batches := self._watched) else None
 
     def expect(self, path: Path, digests: dict[str, str] | None, *, has_same_ranks: bool) -> None:
         """Note what `digests_to_save` has returned for the checkpoint that is being resumed."""
@@ -138,7 +135,8 @@ class DataGuard:
             return
         path, digests = expected
         with raise_on_all_ranks(run.strategy.start_comm):
-            if run.comm.rank == 0 and (changed := _changed(digests, run.batches)):
+            current = _outline(run.batches, with_order=run.batches.step > 0)
+            if run.comm.rank == 0 and (changed := _changed(digests, current)):
                 raise CheckpointError(
                     f"the training set is not as it was when {path} was saved ({', '.join(changed)}). A callback that "
                     f"changes it must repeat that in its load_state_dict or on_start. {OPT_IN}"
@@ -150,7 +148,7 @@ class DataGuard:
         """Note the training set before `on_start`, if this is a server, whose callbacks the workers do not run."""
         is_server = isinstance(self._run.config.mode, ServedConfig) and self._run.strategy.runs_callbacks
         if is_server and not self._is_allowed and (batches := self._watched):
-            self._server_digests = _digests(batches)
+            self._server_digests = _outline(batches)
 
     def check_epoch(self) -> None:
         """Before an epoch's first step, stop the run if a change of the data has not reached all ranks alike."""
@@ -160,9 +158,10 @@ class DataGuard:
         self._checked_epoch = run.progress.epoch
         if self._has_own_batches or not isinstance(batches, IndexedBatches):
             return
+        may_change = self._has_user_code or batches.has_set_epoch or batches.samples.sampler
         if self._server_digests:
             self._require_no_change(self._server_digests, batches)
-        elif strategy.group.size > 1 and not strategy.fails_alone and (self._has_user_code or batches.has_set_epoch):
+        elif strategy.group.size > 1 and not strategy.fails_alone and may_change:
             self._require_same_change(batches)
 
     def _require_same_change(self, batches: IndexedBatches) -> None:
@@ -173,7 +172,7 @@ class DataGuard:
         has_begun = batches.epoch == self._run.progress.epoch  # federated clients draw their own batches
         if has_begun:
             batches.begin_epoch(batches.epoch)
-        outlines = strategy.group.gather(_outline(batches, has_begun=has_begun))
+        outlines = strategy.group.gather(_outline(batches, with_order=has_begun))
         for name in (STEPS,) if may_differ else outlines[0]:
             if ranks := [rank for rank, outline in enumerate(outlines) if outline.get(name) != outlines[0].get(name)]:
                 raise DataError(
@@ -182,48 +181,30 @@ class DataGuard:
                 )
 
     def _require_no_change(self, digests: dict[str, str], batches: IndexedBatches) -> None:
-        if changed := _changed(digests, batches):
+        if changed := _changed(digests, _outline(batches)):
             self._run.fail(
                 f"a callback has changed the training set ({', '.join(changed)}), but the workers of --mode "
                 f"{self._run.strategy.name} run no callbacks: change it in the dataset's set_epoch. {OPT_IN}"
             )
         elif batches.has_set_epoch:
             batches.begin_epoch(self._run.progress.epoch)
-            self._server_digests = _digests(batches)
+            self._server_digests = _outline(batches)
 
 
-def _outline(batches: IndexedBatches, *, has_begun: bool = False) -> dict[str, str]:
-    """Return checksums of the training set that need no sample to be loaded, by what they cover."""
+def _outline(batches: IndexedBatches, *, with_order: bool = False) -> dict[str, str]:
+    """Return checksums of the training set that need no sample to be loaded. `with_order` begins the epoch."""
     samples = batches.samples
-    outline = {"the length": str(samples.dataset_length)}
-    with suppress(Exception):  # the epoch that needs this order reports the error
-        if upcoming := batches.next_order(has_begun=has_begun):
-            order, steps = upcoming
-            outline |= {STEPS: str(steps), ORDER: digest(order)}
+    outline = {}
+    if with_order:
+        with suppress(Exception):  # the epoch that needs this order reports the error
+            order, steps = batches.current_order()
+            outline = {STEPS: str(steps), ORDER: digest(order)}
+    outline = {"the length": str(samples.dataset_length)} | outline
     if not samples.is_changed_by_loading:
         outline["the values"] = str(samples.bounded_fingerprint(WATCHED_BYTES))
     return outline
 
 
-def _digest_passes(batches: IndexedBatches) -> Generator[dict[str, str]]:
-    """Yield the `_outline` and a checksum of each field of a few samples, which one process loads for each `next`."""
-    with closing(batches.current_digests(COMPARED_SAMPLES)) as passes:
-        for samples in passes:
-            names = sorted({name for fields in samples for name in fields})
-            of_fields = {f"field {name}": digest([fields.get(name) for fields in samples]) for name in names}
-            yield _outline(batches) | of_fields
-
-
-def _digests(batches: IndexedBatches) -> dict[str, str]:
-    with closing(_digest_passes(batches)) as passes:
-        return next(passes)
-
-
-def _changed(saved: dict[str, str], batches: IndexedBatches) -> list[str]:
-    """Return the names of the `_digests` that differ from saved ones, apart from those that differ each time."""
-    current = _digests(batches)
-    changed = [name for name in saved if saved[name] != current.get(name)]
-    with closing(_digest_passes(batches)) as passes:
-        for again in islice(passes, RELOADS if changed else 0):
-            changed = [name for name in changed if again.get(name) == current.get(name)]
-    return changed
+def _changed(saved: dict[str, str], current: dict[str, str]) -> list[str]:
+    """Return the names in which two outlines differ. Those that release 0.11.0 saved have further ones."""
+    return [name for name in current if saved.get(name, current[name]) != current[name]]

@@ -84,7 +84,7 @@ class SamplerOrder:
             getattr(sampler, "__dict__", {}).update(counters)
             counters.clear()
         self.initial = initial
-        self._first_copy = self._copy(self._sampler).sampler
+        self._first_copy = self._copy(self._sampler)
         self._previewed: _Drawn | None = None
         self._drawn: _Drawn | None = None
 
@@ -98,7 +98,7 @@ class SamplerOrder:
                 self._set_generators(last.generators)
             else:
                 first = 0
-                sampler = self._copy(self._first_copy).sampler
+                sampler = self._copy(self._first_copy)
                 self._set_generators(self.initial["generators"])
             for number in range(first, epoch + 1):
                 order = self._run(sampler, seed, number)
@@ -117,17 +117,6 @@ class SamplerOrder:
                 order = self._run(self._sampler, seed, number)
             self._drawn = _Drawn(seed, number, order, self._sampler, states)
         return self._drawn.order
-
-    def peek(self, seed: int, epoch: int) -> Epoch | None:
-        """Return what `draw` would, for the current epoch or the next; None if that may change the sampler."""
-        duplicate = self._copy(self._sampler)
-        if duplicate.shares_state:
-            return None
-        if self._drawn and self._drawn.epoch == epoch:
-            return self._drawn.order
-        with preserving_generators(self._generators):
-            self._set_generators(self.generators_before(epoch))
-            return self._run(duplicate.sampler, seed, epoch)
 
     def generators_before(self, epoch: int) -> list[Any]:
         """Return the states of the sampler's generators at the start of the current epoch or the next."""
@@ -151,8 +140,8 @@ class SamplerOrder:
         for generator, state in zip(self._generators, states, strict=False):
             set_state(generator, state)
 
-    def _copy(self, sampler: Any) -> SamplerCopy:
-        return SamplerCopy(_with_inner(sampler), self._dataset)
+    def _copy(self, sampler: Any) -> Any:
+        return SamplerCopy(_with_inner(sampler), self._dataset).sampler
 
     @contextmanager
     def _noting_counters(self) -> Iterator[None]:

@@ -42,7 +42,7 @@ def _hash_of(text: str) -> blake2b:
 
 
 def find_generators(*owners: Any) -> list[Any]:
-    """Return the generators that datasets, samplers or collators hold, or that their code names as globals."""
+    """Return the generators that datasets, samplers or collators hold, or that are globals of their files."""
     generators = []
     seen = dict[int, Any]()
     level = [*owners]
@@ -69,13 +69,8 @@ def _referents(owner: Any) -> list[Any]:
     if isinstance(owner, MethodType):
         return [owner.__self__, owner.__func__]
     if isinstance(owner, FunctionType):
-        referenced = [owner.__globals__.get(name) for name in owner.__code__.co_names] + [*(owner.__defaults__ or ())]
-        for cell in owner.__closure__ or ():
-            try:
-                referenced.append(cell.cell_contents)
-            except ValueError:  # not assigned yet
-                continue
-        return [value for value in referenced if isinstance(value, GENERATORS)]
+        referenced = [*owner.__globals__.values(), *(owner.__defaults__ or ())]
+        return [value for value in referenced if issubclass(type(value), GENERATORS)]
     return [*getattr(owner, "__dict__", {}).values(), *(getattr(type(owner), name, None) for name in METHODS)]
 
 

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
 from copy import copy
-from types import FunctionType
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import Dataset, Sampler
-
-from hpcdl.train.data.randomness import GENERATORS
+from torch.utils.data import Sampler
 
 
 class SamplerCopy:
@@ -24,8 +20,6 @@ class SamplerCopy:
     def __init__(self, samplers: list[Any], dataset: Any) -> None:
         self._samplers = samplers
         self._copies = {id(dataset): dataset}
-        self.shares_state = False
-        """Whether running it may advance an iterator or a helper object that the original holds too."""
         self.sampler = self._detached(samplers[0])
 
     def _detached(self, value: Any) -> Any:
@@ -42,7 +36,6 @@ class SamplerCopy:
         elif isinstance(value, list | dict | set | deque) or type(value) is np.ndarray or is_sampler:
             result = copy(value)
         else:
-            self.shares_state |= _may_have_state(value)
             return value
         self._copies[id(value)] = result
         members = result if isinstance(result, list | dict) else getattr(result, "__dict__", {})
@@ -50,10 +43,3 @@ class SamplerCopy:
             if type(member) not in (int, float, str):
                 members[key] = self._detached(member)
         return result
-
-
-def _may_have_state(value: Any) -> bool:
-    """Return whether a sampler may keep its position in an object. Random generators are restored anyway."""
-    if isinstance(value, (*GENERATORS, Dataset, FunctionType, type)):
-        return False
-    return isinstance(value, Iterator) or hasattr(value, "__dict__")

@@ -69,6 +69,8 @@ class StreamedBatches(Batches):
         self.workers = samples.workers if samples.workers > 1 else min(1, loading.workers)
         if loading.workers != self.workers:
             self._log("the stream is read by %d worker(s): its DataLoader's num_workers decides", self.workers)
+        self._first_samples = 0
+        """The number of samples from which the probes are made, once they have been read."""
         self._probes, self.is_sharded = self._probe_stream()
 
     def _probe_stream(self) -> tuple[list[Probe], bool]:
@@ -77,8 +79,9 @@ class StreamedBatches(Batches):
         self._initial_bookmark = self._make_bookmark(self._epoch_randomness(0))
         try:
             readers = 2 if self.workers > 1 else 1
-            randomness = self._epoch_randomness(0)
-            worker_probes = [*islice(self._read_stream(0, PROBE_SAMPLES, self._collate_probes, randomness), readers)]
+            results = [*islice(self._read_probes(), readers)]
+            self._first_samples = results[0][0] if results else 0
+            worker_probes = [probes for _, probes in results]
             digests = [digest([probe.full_batch for probe in probes]) for probes in worker_probes]
             if len(digests) > 1 and digests[0] == digests[1]:
                 self._log("each of the %d workers would yield the whole stream: it is read by one", self.workers)
@@ -111,11 +114,34 @@ class StreamedBatches(Batches):
         """The first few samples as small batches, which do not depend on the position."""
         return self._probes
 
+    def load_probes(self, cuts: list[list[int]], variant: int = 0) -> list[Probe]:
+        """Return the first samples as probes with parts of these sizes. It rewinds the stream."""
+        try:
+            return next(self._read_probes(cuts, variant), (0, self._probes))[1]  # a shard may be empty
+        finally:
+            self.rewind()
+
+    @property
+    def _probed_samples(self) -> int:
+        return self._first_samples or self._probes[0].full_batch[0]
+
+    def _read_probes(self, cuts: list[list[int]] | None = None, variant: int = 0) -> Iterator[tuple[int, list[Probe]]]:
+        """Yield the number of samples read and their probes, for one worker after the other."""
+
+        def collate(samples: list[Any]) -> tuple[int, list[Probe]]:
+            key = (variant,) if variant else ()
+            batches = [
+                [(len(span), self._collate(samples[span.start : span.stop], *key)) for span in spans]
+                for spans in probe_spans(cuts or self._probe_cuts(len(samples)))
+            ]
+            return len(samples), [Probe(whole, parts) for whole, *parts in batches]
+
+        wanted = sum(map(sum, cuts)) if cuts else max(PROBE_SAMPLES, 2 * self.loading.batch_size(0))
+        return self._read_stream(0, wanted, collate, self._epoch_randomness(0))
+
     def is_repeatable(self) -> bool:
         """Return whether reading the probes again gives the same values. It rewinds the stream."""
-        probes = next(self._read_stream(0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0)), None)
-        self.rewind()
-        return digest(probes) == digest(self._probes)
+        return digest(self.load_probes(self._probe_cuts(self._probed_samples))) == digest(self._probes)
 
     def _planned_steps(self, epoch: int) -> int | None:
         """Return None unless the stream has a length and one reader."""
@@ -218,13 +244,6 @@ class StreamedBatches(Batches):
         with preserving_generators(self._collator_generators):
             reseed(seed_of(self.loading.seed, "collate", *key), self._collator_generators)
             return self.samples.collate(samples)
-
-    def _collate_probes(self, samples: list[Any]) -> list[Probe]:
-        batches = [
-            [(len(span), self._collate([samples[index] for index in span])) for span in spans]
-            for spans in probe_spans(len(samples), self._probe_size)
-        ]
-        return [Probe(whole, parts) for whole, *parts in batches]
 
     def _collate_step(
         self, epoch: int, skipped: int, batch_numbers: Iterator[int], samples: list[Any]

@@ -6,7 +6,6 @@ With another training set, a task may test on samples that the model was trained
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Collection
 from contextlib import closing
 from dataclasses import replace
@@ -57,10 +56,11 @@ def _has_same_samples(record: TrainingRecord, task: Task, config: TrainConfig, g
     verdict = None
     if record.first_samples and not train.is_stream:
         recorded_name = next(iter(record.first_samples))
-        batch_size = int(re.findall(r"\d+", recorded_name)[0])  # as in "the first 4+4 training samples"
-        training = replace(config, seed=record.seed or 0, micro_batch=batch_size)
+        sizes = [*map(int, recorded_name.split()[2].split("+"))]  # as in "the first 4+4 training samples"
+        training = replace(config, seed=record.seed or 0)
         with closing(make_batches(task, training, group.rank, group.size, group=group)) as batches:
-            ((name, checksum),) = first_samples_checksum(task, batches).items()
+            probes = batches.load_probes([[size] for size in sizes]) if sum(sizes) <= len(train) else batches.probes
+            ((name, checksum),) = first_samples_checksum(task, batches, probes).items()
             if name == recorded_name and checksum == record.first_samples[name]:
                 verdict = True
             elif name == recorded_name and all(batches.is_repeatable() for _ in range(RELOADS)):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from copy import copy
 from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -18,7 +17,14 @@ from hpcdl.train.data import Batches, Loading, MicroBatch, open_batches
 from hpcdl.train.evaluation.metrics import WholeSetMetrics
 from hpcdl.train.evaluation.predictions import on_host
 from hpcdl.train.task.labels import usual_labels
-from hpcdl.train.task.loss import Loss, accuracy, cross_entropy, is_value_and_count
+from hpcdl.train.task.loss import (
+    Loss,
+    accuracy,
+    cross_entropy,
+    is_value_and_count,
+    shallow_copy,
+    with_gradients_if_needed,
+)
 from hpcdl.train.task.mistakes import explain_model_error, failed_function, failed_layer, location
 from hpcdl.train.task.options import SIGNATURES
 from hpcdl.utils.logs import logger
@@ -107,7 +113,7 @@ def evaluate(
                     with within():
                         if whole_set_metrics or on_predictions:
                             with failures.catching("predict()"):
-                                output = on_host(task.predict(model, move(_shallow_copy(micro.data))))
+                                output = on_host(task.predict(model, move(shallow_copy(micro.data))))
                         with failures.catching("measure() or loss()"):
                             measured = measure_batch(model, task, loss, micro, move)
                             measurements += [((batch.step, micro.number), measured)] if micro.samples else []
@@ -191,22 +197,6 @@ def _evaluation_mode(model: Any) -> Iterator[None]:
             module.training = training
 
 
-def _shallow_copy(data: Any) -> Any:
-    """Return a batch from which a task's function may remove keys."""
-    return copy(data) if isinstance(data, Mapping) else data
-
-
-def _with_gradients_if_needed(function: Callable[[Any, Any], Any], model: Any, data: Any) -> Any:
-    """Call a task's function, again with autograd if it takes gradients itself, as a gradient penalty does."""
-    try:
-        return function(model, _shallow_copy(data))
-    except RuntimeError as error:
-        if "does not require grad" not in str(error):
-            raise
-    with torch.enable_grad():
-        return function(model, _shallow_copy(data))
-
-
 def measure_batch(
     model: Any, task: Task, loss: Loss | None, micro: MicroBatch, move: Callable[[Any], Any]
 ) -> dict[str, tuple[float, float]]:
@@ -216,7 +206,7 @@ def measure_batch(
     data = move(micro.data)
     has_only_a_loss = task.measure is accuracy and task.loss is not cross_entropy
     try:
-        measured, loss_call = loss.observe(_with_gradients_if_needed, task.measure, model, data)
+        measured, loss_call = loss.observe(with_gradients_if_needed, task.measure, model, data)
     except Exception as error:
         if not has_only_a_loss:
             raise
@@ -226,7 +216,7 @@ def measure_batch(
         raise TypeError(f"measure() must return a dict of metrics, got {type(measured).__name__}")
     measured = dict(measured)
     if "loss" not in measured or has_only_a_loss:
-        measured["loss"], loss_call = loss.observe(_with_gradients_if_needed, task.loss, model, data)
+        measured["loss"], loss_call = loss.observe(with_gradients_if_needed, task.loss, model, data)
     mean, count = loss.unpack(measured.pop("loss"), micro.samples if label_count is None else label_count, loss_call)
     metrics = {"test_loss": (float(mean), count)}
     if loss_call:  # class weights apply to the loss alone

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from copy import deepcopy
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
 from hpcdl.torch.random_states import seed_all
-from hpcdl.train.data import Loading, MicroBatch, slices
+from hpcdl.train.data import Loading, MicroBatch
 from hpcdl.train.data.batches import Probe
 from hpcdl.train.data.indexed import IndexedBatches
-from hpcdl.train.data.randomness import find_generators, preserving_generators
 from hpcdl.train.evaluation.evaluate import measure_batch, weighted_means
-from hpcdl.train.task.checks import can_run, probing_model, tolerances, without_compile
+from hpcdl.train.task.checks import REPETITIONS, tolerances
 from hpcdl.train.task.loss import Loss
+from hpcdl.train.task.probing import Copied, perturb, probing, throwaway
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
@@ -27,89 +28,78 @@ if TYPE_CHECKING:
 
 PROBED_SAMPLES, PROBE_SAMPLES = 40, 8
 """At most this many test samples, in batches of at most this size, are compared with their parts."""
-
-
-class _Centring:
-    """A forward hook that subtracts the first batch's mean scores from all scores.
-
-    An untrained model often predicts one class for all samples, and then even F1 is the same for a batch and its parts.
-    """
-
-    def __init__(self) -> None:
-        self._offset: Tensor | None = None
-
-    def __call__(self, model: nn.Module, inputs: Any, output: Any) -> Any:
-        if not (isinstance(output, Tensor) and output.is_floating_point() and output.ndim in (1, 2)):
-            return output
-        if self._offset is None:  # a loss may refuse negative values if the model gives none, such as probabilities
-            self._offset = output.mean(0) * (output.min() < 0)
-        return output - self._offset if output.shape[1:] == self._offset.shape else output
+PERTURBATIONS = 3
+"""An untrained model often predicts one class for all samples, and then F1 is the same for a batch and its parts."""
 
 
 def measure_problem(
-    task: Task, model: nn.Module, loss: Loss, batch_size: int, move: Callable[[Any], Any]
+    task: Task,
+    model: nn.Module,
+    loss: Loss,
+    batch_size: int,
+    move: Callable[[Any], Any],
+    copied: Copied = throwaway,
+    parameters: Iterable[Tensor] | None = None,
 ) -> str | None:
     """Return why a metric is no mean over the test samples; None if all are, or if that cannot be checked.
 
-    Forward passes have at most `batch_size` samples, or two, which `move` brings to the model's device. Neither the
-    model nor any random state changes.
+    `batch_size` is that of the evaluation, and `move` brings a batch to the model's device. `check_task` documents
+    `copied` and `parameters`.
     """
     test = task.test
-    if test is None or test.is_stream:
-        return None
-    if not (task.has_own_measure and can_run(model)):
+    if test is None or test.is_stream or not task.has_own_measure:
         return None
 
     def measured(parts: list[tuple[int, Any]], seed: int = 0) -> dict[str, float]:
         seed_all(seed)
         micro_batches = [MicroBatch(0, samples, seed, deepcopy(data)) for samples, data in parts]
-        return weighted_means([measure_batch(model, task, loss, micro, move) for micro in micro_batches])
+        return weighted_means([measure_batch(duplicate, copied_task, loss, micro, move) for micro in micro_batches])
 
-    generators = find_generators(*model.modules(), task.loss, task.measure)
     try:
-        with warnings.catch_warnings(), without_compile(), preserving_generators(generators), probing_model(model):
+        with warnings.catch_warnings(), probing(task) as copied_task, copied(model) as duplicate:
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
-            probes = _probes(test, max(2, min(batch_size, PROBE_SAMPLES)))
-            with model.register_forward_hook(_Centring()):
-                names = [*_mismatches(probes, measured, tolerances([*model.parameters()])[1])]
+            duplicate.eval()
+            probes = cache(partial(_probes, test, batch_size))
+            for number in range(PERTURBATIONS + 1):
+                names = [*_mismatches(probes, measured, tolerances([*duplicate.parameters()])[1])]
+                # Once, rounding may have changed a predicted class.
+                if repeated := [name for name in names if names.count(name) >= min(2, len(probes(0)))]:
+                    return (
+                        f"compute {repeated[0]!r} of measure() in metrics(), which gets the whole test set, return "
+                        "(sum, count) for it, or fix the test batches by --eval-batch-size. It is no mean of the "
+                        "samples, so it would depend on the number of ranks"
+                    )
+                if task.train.has_first_checks:
+                    break
+                perturb(duplicate.parameters() if parameters is None else parameters, seed=1000 * (number + 1))
     except Exception as error:  # the trial of the evaluation reports a real fault
         logger.debug("measure() could not be checked on small batches: %s", error)
-        return None
-    for name in names:
-        if names.count(name) >= min(2, len(probes)):  # once, rounding may have changed a predicted class
-            return (
-                f"{name!r} of measure() is no mean of the samples, so it would depend on the number of ranks and on "
-                "the micro-batch size. Compute it in metrics(), which gets the whole test set, return (sum, count) "
-                "for it, or fix the test batches by --eval-batch-size"
-            )
     return None
 
 
-def _probes(test: Samples, size: int) -> list[Probe]:
-    """Return the first test batches, each with two parts that hold the same values."""
-
-    def first_batches(micro_batch: int) -> Iterator[list[tuple[int, Any]]]:
-        loading = Loading(lambda epoch: size, micro_batch=micro_batch, is_training=False, keep_batches=False)
-        with closing(IndexedBatches(test, loading)) as batches:
-            for batch in batches:
-                yield [(micro.samples, micro.data) for micro in batch.micro_batches]
-                if batch.ends_epoch or batch.step + 1 == PROBED_SAMPLES // size:
-                    break
-            batches.rewind()
-
-    wholes = [*first_batches(size)]
-    splits = [*first_batches(size * 3 // 4)]
-    probes = [Probe(whole, parts) for (whole,), parts in zip(wholes, splits, strict=True) if len(parts) > 1]
-    return [probe for probe in probes if not slices.is_random(probe)]
+def _probes(test: Samples, batch_size: int, variant: int) -> list[Probe]:
+    """Return the first test batches, each with two parts. A collator of the task's gets whole batches as the parts."""
+    size = max(2, min(batch_size, PROBE_SAMPLES, len(test)))
+    parts = [batch_size] * 2 if test.has_own_collator else [size * 3 // 4, size - size * 3 // 4]
+    count = min(max(PROBED_SAMPLES, 2 * sum(parts)), len(test)) // sum(parts)
+    loading = Loading(lambda epoch: batch_size, is_training=False, keep_batches=False)
+    with closing(IndexedBatches(test, loading)) as batches:
+        return batches.load_probes([parts] * count or [[batch_size, len(test) - batch_size]], variant)
 
 
-def _mismatches(probes: list[Probe], measured: Callable[..., dict[str, float]], tolerance: float) -> Iterator[str]:
+def _mismatches(
+    probes: Callable[[int], list[Probe]], measured: Callable[..., dict[str, float]], tolerance: float
+) -> Iterator[str]:
     """Yield the metrics in which a probe differs from its parts, but for the loss and those that are random."""
-    for probe in probes:
+    for number, probe in enumerate(probes(0)):
         wholes = measured([probe.full_batch])
-        again = measured([probe.full_batch], seed=1)
         for name, combined in measured(probe.parts).items():
             whole = wholes.get(name, math.nan)
-            is_comparable = name != "test_loss" and math.isfinite(whole) and again.get(name) == whole
-            if is_comparable and not math.isclose(whole, combined, rel_tol=tolerance, abs_tol=tolerance**2):
+            if name == "test_loss" or not math.isfinite(whole):
+                continue
+            if math.isclose(whole, combined, rel_tol=tolerance, abs_tol=tolerance**2):
+                continue
+            repeated = ((probes(variant)[number], variant) for variant in range(1, REPETITIONS + 1))
+            values = ((measured([again.full_batch], seed), measured(again.parts, seed)) for again, seed in repeated)
+            if all((first.get(name), second.get(name)) == (whole, combined) for first, second in values):
                 yield name

@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from hpcdl.train.callbacks.evaluation import Best, missing_metric
 from hpcdl.train.config.fields import ConfigError
-from hpcdl.train.data.randomness import find_generators, preserving_generators
 from hpcdl.train.evaluation.evaluate import TrialError
 from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.ranks.group import CommGroup
-from hpcdl.train.task.checks import probing_model, without_compile
+from hpcdl.train.task.probing import ProbeError
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
@@ -76,7 +75,7 @@ def check_evaluation(run: RunState) -> None:
         batches *= BATCH_GROWTH
     if not outcome.error:
         _raise_for_missing_metrics(missing, outcome.names, covers_test_set)
-    elif outcome.kind in NUMERIC_ERRORS or (
+    elif outcome.kind in (*NUMERIC_ERRORS, ProbeError.__name__) or (
         outcome.kind == "ValueError" and outcome.in_metrics and not covers_test_set
     ):
         logger.info("the evaluation could not be checked before training (%s)", outcome.error)
@@ -108,18 +107,13 @@ def _has_custom_evaluation(run: RunState) -> bool:
 
 
 def _run_trial(run: RunState, batches: int) -> Outcome:
-    """Evaluate the first `batches` test batches, without lasting effects on the model or the random states."""
-    strategy, task = run.strategy, run.strategy.host_task
-    generators = find_generators(*strategy.model.modules(), task.loss, task.measure, task.predict, task.metrics)
+    """Evaluate a copy of the model on the first `batches` test batches."""
     try:
-        with (
-            warnings.catch_warnings(),
-            without_compile(),
-            preserving_generators(generators),
-            probing_model(strategy.model),
-        ):
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
-            return Outcome([*strategy.try_evaluation(batches)])
+            return Outcome([*run.strategy.try_evaluation(batches)])
+    except ProbeError as error:
+        return Outcome([], str(error), ProbeError.__name__)
     except TrialError as error:
         return Outcome([], str(error), error.kind, error.in_metrics, error.in_model)
 

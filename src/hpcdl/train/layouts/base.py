@@ -53,6 +53,9 @@ class Layout:
         """Check the task's loss on this layout (a collective call)."""
         return Strategy.make_loss(self.strategy)
 
+    def end_checks(self) -> None:
+        """Drop what only the checks at the start need."""
+
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Return the optimiser of the whole model as this rank is to step it. ValueError if it cannot."""
         return optimizer
@@ -91,9 +94,13 @@ class Layout:
 
     # ---- the whole model -----------------------------------------------------------------------------------------
 
-    def evaluate(self, trial: int | None = None) -> dict[str, float]:
-        """Return the metrics on the test set, or on its first `trial` batches (a collective call)."""
-        return Strategy.evaluate(self.strategy) if trial is None else Strategy.try_evaluation(self.strategy, trial)
+    def evaluate(self) -> dict[str, float]:
+        """Return the metrics on the test set (a collective call)."""
+        return Strategy.evaluate(self.strategy)
+
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """Return the metrics of a copy of the model on the first test batches (a collective call)."""
+        return Strategy.try_evaluation(self.strategy, batches)
 
     def spread(self) -> float:
         """Return the largest difference of a parameter between replicas (a collective call)."""

@@ -89,11 +89,16 @@ def _are_equal(first: Any, second: Any) -> bool:
     return bool(first == second)
 
 
+def argument_of(task_optimizer: Callable[..., Optimizer]) -> str:
+    """Return the name of the first argument of a task's optimizer()."""
+    return next(iter(signature(task_optimizer).parameters), "")
+
+
 def _call_task_optimizer(task_optimizer: Callable[..., Optimizer], module: nn.Module) -> Optimizer:
-    """Call a task's optimizer() with the parameters, or with their names too if its argument is `named_parameters`."""
+    """Call a task's optimizer() with what its argument is named for: the model, named parameters or parameters."""
     model = module.module if isinstance(module, DistributedDataParallel) else module
-    wants_names = next(iter(signature(task_optimizer).parameters), None) == "named_parameters"
-    returned: object = task_optimizer([*model.named_parameters()] if wants_names else model.parameters())
+    arguments = {"model": model, "named_parameters": [*model.named_parameters()]}
+    returned: object = task_optimizer(arguments.get(argument_of(task_optimizer), model.parameters()))
     members: list[Any] = [*returned] if isinstance(returned, list | tuple) and returned else [returned]
     for member in members:
         if not isinstance(member, Optimizer):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from inspect import signature
 from typing import Any
 
 from torch.optim import lr_scheduler
@@ -186,12 +187,27 @@ def _adapt_task_scheduler(returned: Any, steps_before: StepsBefore | None) -> LR
         return OnPlateau(scheduler, settings.get("monitor", "accuracy" if scheduler.mode == "max" else "test_loss"))
     if (interval := settings.get("interval", "step")) not in ("step", "epoch"):
         raise ConfigError(f"the interval of the task's scheduler() must be 'step' or 'epoch', got {interval!r}")
+    needs_count = interval == "epoch" and not hasattr(scheduler, "last_epoch")
+    if needs_count or not _steps_without_arguments(scheduler):
+        raise ConfigError(
+            "return one of torch's schedulers from scheduler(), such as CosineAnnealingLR or LambdaLR, or use "
+            f"--schedule: hpcdl calls step() without arguments, and a {type(scheduler).__name__} does not count its "
+            "steps itself in last_epoch"
+        )
     if interval == "epoch":
         return EveryEpoch(
             scheduler, _require_known_length(steps_before, "the task's scheduler()", "the interval 'step'")
         )
     result: LRScheduler = scheduler
     return result
+
+
+def _steps_without_arguments(scheduler: Any) -> bool:
+    try:
+        signature(scheduler.step).bind()
+    except TypeError:  # timm's schedulers take the epoch
+        return False
+    return True
 
 
 class _Wrapper(LRScheduler):

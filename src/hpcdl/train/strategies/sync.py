@@ -105,9 +105,10 @@ class SyncStrategy(Strategy):
 
     def refusal(self) -> str | None:
         """Also refuse a batch norm that cannot see the global batch."""
+        self.layout.end_checks()
         if layers := self._global_norms():
             self.training_mode()  # the model's `train` may freeze layers
-            return norm_problem(layers, self._cut_by) or super().refusal()
+            return norm_problem(layers, self._cut_by, self.loss.separate_norms) or super().refusal()
         return super().refusal()
 
     @property
@@ -116,6 +117,11 @@ class SyncStrategy(Strategy):
         if isinstance(self.mode, PipelineConfig):
             return "--mode pipeline"
         return "--same-result" if self.micro_batch else None
+
+    @property
+    def joins_norms(self) -> bool:
+        """Whether the ranks join their calls of a batch norm."""
+        return bool(self._global_norms()) and not self._cut_by
 
     def _global_norms(self) -> dict[str, nn.Module]:
         """Return the batch norm layers that a split batch would change. --micro-batch asks for smaller batches."""
@@ -147,7 +153,7 @@ class SyncStrategy(Strategy):
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take one step on a global batch."""
         norms = {name: layer for name, layer in self._norms.items() if layer.training}
-        if problem := norm_problem(norms, self._cut_by):  # a layer that was frozen at the start
+        if problem := norm_problem(norms, self._cut_by, self.loss.separate_norms):  # it was frozen at the start
             raise ConfigError(problem)
         self.shares_statistics = bool(norms)
         with global_statistics(norms, self.comm) if norms else nullcontext():
@@ -183,7 +189,7 @@ class SyncStrategy(Strategy):
 
     def try_evaluation(self, batches: int) -> dict[str, float]:
         """Evaluate the first batches on the layout."""
-        return self.layout.evaluate(batches)
+        return self.layout.try_evaluation(batches)
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
         """Add the statistics of the sums, such as the compression ratio."""

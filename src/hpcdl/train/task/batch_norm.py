@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -15,33 +15,71 @@ from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.global_statistics import is_collective_node
 from hpcdl.torch.norm import SyncBatchNorm, synchronised
-from hpcdl.torch.private import nodes_since
+from hpcdl.torch.private import nodes_since, tensors_in
 from hpcdl.train.task.forward import has_replaced_forward
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 SAME_LAYERS = (
-    "Batch norm takes its statistics from all ranks, so each must run the same layers, forward and backward: for a "
-    "batch without targets, run the model and return (sum, 0). --allow batch-norm accepts each rank's own statistics"
+    "Turn off LayerDrop (layerdrop=0) and whatever else lets a rank skip a layer, and for a batch without targets run "
+    "the model and return (sum, 0). Or pass --allow batch-norm, which accepts each rank's own statistics. Batch norm "
+    "takes them from all ranks, so each must run the same layers, forward and backward"
 )
 
 
 def local_norms(model: nn.Module) -> dict[str, nn.Module]:
     """Return the batch norm layers that are not synchronised, by name."""
-    return {name: layer for name, layer in model.named_modules() if _is_local_norm(layer)}
+    layers = {name: layer for name, layer in model.named_modules() if is_norm(layer)}
+    return {name: layer for name, layer in layers.items() if not isinstance(layer, SyncBatchNorm)}
 
 
-def _is_local_norm(layer: nn.Module) -> bool:
+def is_norm(layer: nn.Module) -> bool:
+    """Return whether it is a batch norm, also in TorchScript."""
     scripted_class: str = getattr(layer, "original_name", "")
-    is_norm = isinstance(layer, _BatchNorm) or scripted_class in ("BatchNorm1d", "BatchNorm2d", "BatchNorm3d")
-    return is_norm and not isinstance(layer, SyncBatchNorm)
+    return isinstance(layer, _BatchNorm) or scripted_class in ("BatchNorm1d", "BatchNorm2d", "BatchNorm3d")
 
 
-def norm_problem(layers: Mapping[str, nn.Module], cut_by: str | None) -> str | None:
+def separate_calls(
+    model: nn.Module, batches: list[tuple[int, Any]], run: Callable[[int, Any], object]
+) -> tuple[str, ...]:
+    """Return the layers that are called on parts of a batch, as on each bag, episode or ghost batch.
+
+    `batches` are a batch and its parts, as (samples, data). The ranks join their n-th calls, which is one process's
+    n-th call only if each takes the rank's whole share, as both calls of a Siamese loss do.
+    """
+    layers = {name: layer for name, layer in local_norms(model).items() if isinstance(layer, _BatchNorm)}
+    rows: dict[nn.Module, list[list[int]]] = {layer: [] for layer in layers.values()}
+
+    def note(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        rows[layer][-1].append(len(tensors_in((args, kwargs))[0]))
+
+    for layer in rows:
+        layer.register_forward_pre_hook(note, with_kwargs=True)
+    for batch in batches:
+        for passes in rows.values():
+            passes.append([])
+        run(*batch)
+    return tuple(name for name, layer in layers.items() if _takes_parts(rows[layer], batches[0][0]))
+
+
+def _takes_parts(rows: list[list[int]], samples: int) -> bool:
+    """Tell from the rows of a layer's inputs in a batch of so many samples, and then in each of its parts."""
+    whole, *parts = rows
+    for part in filter(None, parts):  # a rank that skips the layer is noticed in the step
+        if len(part) != len(whole):
+            return True
+        # An input that does not grow with the batch, such as a table of prototypes, is the same on all ranks.
+        if len(whole) > 1 and any(own < total < samples for own, total in zip(part, whole, strict=True)):
+            return True
+    return False
+
+
+def norm_problem(layers: Mapping[str, nn.Module], cut_by: str | None, separate: Collection[str]) -> str | None:
     """Return why one of these layers, in its present mode, cannot see the global batch; None if all can.
 
-    `cut_by` is the option that cuts each batch into micro-batches, if one does.
+    `cut_by` is the option that cuts each batch into micro-batches, if one does. `separate` names the layers that
+    are called on parts of a batch.
     """
     for name, layer in layers.items():
         has_statistics = getattr(layer, "running_mean", None) is not None
@@ -50,6 +88,12 @@ def norm_problem(layers: Mapping[str, nn.Module], cut_by: str | None) -> str | N
         if cut_by:
             reason = f"{cut_by} cuts each batch into micro-batches: use GroupNorm, freeze it by eval(), or choose "
             reason += "its batches by --micro-batch"
+        elif name in separate:
+            return (
+                f"pass --allow batch-norm, or call the batch norm {name!r} on whole batches only. The model calls it "
+                "on parts of a batch, such as bags, episodes or ghost batches, and the ranks would join parts that one "
+                "process keeps apart. With that option each call has its own statistics"
+            )
         elif not isinstance(layer, _BatchNorm):
             reason = "it is TorchScript: script the model after training"
         elif any(map(nn.parameter.is_lazy, layer.buffers())):
@@ -84,5 +128,5 @@ def global_statistics(layers: Mapping[str, nn.Module], comm: MPI.Intracomm) -> I
         with synchronised({name: layer for name, layer in layers.items() if isinstance(layer, _BatchNorm)}, comm):
             yield
     except MismatchError as error:
-        error.args = (f"{error}\n{SAME_LAYERS}",)
+        error.args = (f"{SAME_LAYERS}:\n{error}",)
         raise

@@ -1,20 +1,19 @@
-"""Distinguishes a task file's optional functions from other things of the same name, as in `from torch import save`."""
+"""The names that a task file reserves, and what a file that is no task has in their place."""
 
 from __future__ import annotations
 
-import dis
-from collections.abc import Callable, Iterator, Mapping
-from inspect import Parameter, signature, unwrap
-from types import CodeType, FunctionType
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from inspect import signature
 from typing import Any
 
-from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hpcdl.train.task.options import POSITIONAL_COUNTS, SCHEDULER_ARGUMENTS
+from hpcdl.data import DataError
+from hpcdl.train.task.options import POSITIONAL_COUNTS, SIGNATURES
 
-OPTIONAL = ("scheduler", "predict", "metrics", "save")
-"""The names that a task file may also use for something else."""
-MODEL_NAMES = ("model", "net", "network", "module", "state", "state_dict", "checkpoint")
+FUNCTIONS = ("model", "data", "loss", "measure", "optimizer", "scheduler", "predict", "metrics", "save")
+REQUIRED = ("model", "data")
 LOOKALIKES = {
     **dict.fromkeys(("model_init", "get_model", "build_model", "create_model", "make_model"), "model"),
     **dict.fromkeys(("train_dataloader", "get_train_dataloader", "get_data", "load_data", "get_dataset"), "data"),
@@ -30,83 +29,51 @@ METHODS = ("training_step", "validation_step", "configure_optimizers", "train_da
 """Those of them that are methods of a LightningModule, or of a subclass of Transformers' Trainer."""
 
 
-def unused_lookalikes(namespace: Mapping[str, Any], functions: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return (name, expected name) for each uncalled function that has another framework's name for a missing one."""
-    lookalikes = [
-        (name, expected)
-        for name, expected in LOOKALIKES.items()
-        if callable(namespace.get(name)) and expected not in functions
-    ]
-    used_names = _used_globals([*functions.values()]) if lookalikes else set()
-    classes = [
-        value
-        for value in namespace.values()
-        if isinstance(value, type) and value.__module__ == namespace.get("__name__")
-    ]
-    methods = [(cls, name) for cls in classes for name in METHODS if name in vars(cls)]
-    unused_functions = [(name, expected) for name, expected in lookalikes if name not in used_names]
-    unused_methods = [
-        (f"{cls.__name__}.{name}", LOOKALIKES[name])
-        for cls, name in methods
-        if LOOKALIKES[name] not in functions and not _is_called(name, cls)
-    ]
-    return unused_functions + unused_methods
+def task_functions(path: str, namespace: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a file has under the reserved names. Raise DataError if one is missing or cannot be called."""
+    _require_task(path, namespace)
+    functions = {name: namespace[name] for name in FUNCTIONS if namespace.get(name) is not None}
+    for name, function in functions.items():
+        # A wrong loss or optimizer fails before the first update, with its line. The others may be called much later.
+        if not callable(function) or (
+            name in ("scheduler", "predict", "save") and not _takes_arguments(name, function)
+        ):
+            raise DataError(
+                f"{path}: rename or delete `{name}`, a {type(function).__name__} that cannot be called as the task's "
+                f"function of that name: hpcdl calls {SIGNATURES[name]}"
+            )
+    return functions
 
 
-def _is_called(method: str, cls: type) -> bool:
-    """Whether a class uses its own method, as a model does whose forward returns its loss."""
-    return any(isinstance(member, FunctionType) and method in member.__code__.co_names for member in vars(cls).values())
-
-
-def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
-    """Return whether the function of this name is not meant for hpcdl, by its arguments or its callers."""
-    if isinstance(functions[name], nn.Module):
-        return True
+def _takes_arguments(name: str, function: Any) -> bool:
     try:
-        parameters = [*signature(functions[name]).parameters.values()]
-    except TypeError, ValueError:  # a built-in without a signature
-        return True
-    positional = [parameter for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
-    required = [parameter.name for parameter in positional if parameter.default is Parameter.empty]
-    takes_any = any(parameter.kind is Parameter.VAR_POSITIONAL for parameter in parameters)
-    first = positional[0].name if positional else ""
-    if (len(positional) < POSITIONAL_COUNTS[name] and not takes_any) or (name != "predict" and first in MODEL_NAMES):
-        return True
-    if name in ("predict", "save"):
-        return len(required) > POSITIONAL_COUNTS[name]
-    lacks_optimizer = first and not first.startswith(("o", "_")) and "opt" not in first
-    if name == "scheduler" and (lacks_optimizer or {*required[1:]} - {*SCHEDULER_ARGUMENTS}):
-        return True
-    if name == "metrics" and "predict" not in functions and len(required) > 2:
-        return True
-    return name in _used_globals([function for other, function in functions.items() if other not in OPTIONAL])
+        signature(function).bind_partial(*range(POSITIONAL_COUNTS[name]))
+    except TypeError, ValueError:
+        return False
+    return True
 
 
-def _used_globals(functions: list[Any]) -> set[str]:
-    """Return the global names that these functions use, directly or through the functions and classes of their file."""
-    names = set[str]()
-    seen = set[int]()
-    pending = list(functions)
-    namespaces = {id(getattr(unwrap(function), "__globals__", None)) for function in functions}
-    while pending:
-        if id(value := pending.pop()) in seen:
-            continue
-        seen.add(id(value))
-        if isinstance(value, type):
-            pending += vars(value).values()
-        elif isinstance(value, FunctionType) and id((function := unwrap(value)).__globals__) in namespaces:
-            used = set(_loaded_globals(function.__code__))
-            names |= used
-            pending += [function.__globals__.get(name) for name in used]
-    return names
+def _require_task(path: str, namespace: Mapping[str, Any], hint: str = "") -> None:
+    if missing := [name for name in REQUIRED if not callable(namespace.get(name))]:
+        hints = [f"; {name}() belongs in {meant}()" for name, meant in lookalikes(namespace) if meant in missing]
+        raise DataError(
+            f"{path} has no function {' and no '.join(missing)}: a task has model and data, "
+            f"and a script with its own training loop is started by hpcdl run{''.join(hints[:2])}{hint}"
+        )
 
 
-def _loaded_globals(code: CodeType) -> Iterator[str]:
-    yield from (
-        instruction.argval
-        for instruction in dis.get_instructions(code)
-        if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME")
-    )
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _loaded_globals(inner)
+@contextmanager
+def refusing_scripts(path: str, namespace: Mapping[str, Any]) -> Iterator[None]:
+    """Around the execution of a file: raise DataError if an optimiser steps before the file has defined a task."""
+    hint = ". A task that trains while it is read must define both before that"
+    with register_optimizer_step_pre_hook(lambda *_: _require_task(path, namespace, hint)):
+        yield
+
+
+def lookalikes(namespace: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return (name, reserved name) for each function that has another framework's name for one that the file lacks."""
+    found = [(name, meant) for name, meant in LOOKALIKES.items() if callable(namespace.get(name))]
+    for value in namespace.values():
+        if isinstance(value, type) and value.__module__ == namespace.get("__name__"):
+            found += [(f"{value.__name__}.{name}", LOOKALIKES[name]) for name in METHODS if name in vars(value)]
+    return [(name, meant) for name, meant in found if not callable(namespace.get(meant))]

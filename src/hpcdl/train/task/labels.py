@@ -41,7 +41,7 @@ class Rows(Labels):
 
     def count(self, batch: Any) -> int | None:
         """Return the first dimension of the batch's tensors; None unless they all have the same."""
-        lengths = {len(tensor) for tensor in _tensor_fields(batch).values()}
+        lengths = {len(tensor) for tensor in tensor_fields(batch).values()}
         return lengths.pop() if len(lengths) == 1 else None
 
 
@@ -72,7 +72,7 @@ def is_causal(model: Any) -> bool:
     return False
 
 
-def _tensor_fields(batch: Any) -> dict[Any, Tensor]:
+def tensor_fields(batch: Any) -> dict[Any, Tensor]:
     """Return a batch's tensors of at least one dimension by key or position."""
     if isinstance(batch, Mapping):
         items = [*batch.items()]
@@ -85,5 +85,5 @@ def _tensor_fields(batch: Any) -> dict[Any, Tensor]:
 
 def _integer_fields(batch: Any) -> dict[Any, Tensor]:
     """Return a batch's signed integer tensors by key or position."""
-    tensors = {key: value for key, value in _tensor_fields(batch).items() if value.dtype.is_signed}
+    tensors = {key: value for key, value in tensor_fields(batch).items() if value.dtype.is_signed}
     return {key: value for key, value in tensors.items() if not value.is_floating_point() and not value.is_complex()}

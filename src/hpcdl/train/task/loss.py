@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -149,8 +150,10 @@ class Loss:
     """Whether the count is what the function's call of torch's cross-entropy divides by."""
     terms: Terms = field(default_factory=Terms, compare=False, repr=False)
     """The other entries of the dicts that the function has returned to `weighted`."""
-    failed_check: bool = field(default=False, compare=False)
-    """Whether the function raised an error in `check_task`."""
+    mistake: str | None = field(default=None, compare=False)
+    """The explanation of a programming error that the function raised in `check_task`."""
+    separate_norms: tuple[str, ...] = field(default=(), compare=False)
+    """The names of the batch norm layers that the function calls on parts of a batch."""
     problem: str | None = field(default=None, compare=False)
     """Why the weighted parts of a batch do not give its loss or its metrics, if they do not."""
 
@@ -238,6 +241,22 @@ def _count_as_float(count: Any) -> float:
         f"the count in (sum, count) must be one number, got {got}. "
         "Return the loss alone, with all its terms added up, and other values from measure()"
     )
+
+
+def shallow_copy(data: Any) -> Any:
+    """Return a batch from which a task's function may remove keys."""
+    return copy(data) if isinstance(data, Mapping) else data
+
+
+def with_gradients_if_needed(function: Callable[[Any, Any], Any], model: Any, data: Any) -> Any:
+    """Call a task's function, again with autograd if it takes gradients itself, as a gradient penalty does."""
+    try:
+        return function(model, shallow_copy(data))
+    except RuntimeError as error:
+        if "does not require grad" not in str(error):
+            raise
+    with torch.enable_grad():
+        return function(model, shallow_copy(data))
 
 
 def extract_loss(returned: Any) -> Any:

@@ -90,7 +90,8 @@ def failed_function(error: BaseException, task: Task) -> str | None:
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     for frame in frames:
         for name, function in functions.items():
-            if frame.f_code is getattr(function, "__code__", None) or frame.f_locals.get("self") is function:
+            is_method = type(frame.f_locals.get("self")) is type(function)  # the checks call a copy of an object
+            if frame.f_code is getattr(function, "__code__", None) or is_method:
                 return name
     for name, function in functions.items():
         if isinstance(error, TypeError) and str(error).startswith(f"{getattr(function, '__qualname__', name)}() "):

@@ -29,7 +29,7 @@ SIGNATURES = {
     "data": "data(), which returns the training set and the test set",
     "loss": "loss(model, batch), which returns one number, such as criterion(model(batch[0]), batch[1])",
     "measure": "measure(model, batch), which returns a dict of numbers",
-    "optimizer": "optimizer(parameters), which returns an optimiser; optimizer(named_parameters) gets the names too",
+    "optimizer": "optimizer(parameters), which returns an optimiser; or name its argument model or named_parameters",
     "scheduler": "scheduler(optimizer), which returns a scheduler; it may also take total_steps and steps_per_epoch",
     "predict": "predict(model, batch), which returns the arguments of metrics() for one batch",
     "metrics": "metrics(predictions, targets) on the outputs of predict(), which returns a dict of numbers",
@@ -201,6 +201,7 @@ def check_names(
         if option.default is REQUIRED and name not in user_options:
             role = option.functions[0]
             hint = f": hpcdl calls {SIGNATURES[role]}" if POSITIONAL_COUNTS[role] and role in SIGNATURES else ""
+            hint += hint and f". Rename {role} if it is a helper of your own"
             raise ConfigError(f"{task} requires {flag(name)}, an argument of its {role}(){hint}", name)
 
 

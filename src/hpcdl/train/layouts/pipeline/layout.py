@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -53,12 +53,15 @@ from hpcdl.train.ranks.process_group import start_process_group
 from hpcdl.train.strategies.base import PASSES_BETWEEN_POLLS, MakeModel, Strategy
 from hpcdl.train.sums.algorithm import algorithm_of
 from hpcdl.train.sums.rules import independence
-from hpcdl.train.task.checks import check_task
+from hpcdl.train.task.checks import check_batch_norm
 from hpcdl.train.task.loss import Loss, cross_entropy
+from hpcdl.train.task.probing import copy_of, free, probing
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+    from hpcdl.train.task.definition import Task
 
 
 T = TypeVar("T")
@@ -159,18 +162,20 @@ class PipelineLayout(Layout):
 
     def make_loss(self) -> Loss:
         """Refuse a loss that a pipeline cannot run, and check its weights by forward passes through all stages."""
-        with raise_on_all_ranks(self.comm, ValueError):
-            self._on_last_stage(self._try_loss)
-            if not self.pipeline.last:
-                self._try_loss(None)
-        batches = self.strategy.batches  # first the checks that need no forward pass
-        check_task(self.strategy.task, self.model, batches, self._replicas, run_model=False)
+        batches = self.strategy.batches
+        check_batch_norm(self.model, batches)
 
         def checked_loss(full_model: nn.Module) -> Loss:
-            loss = check_task(self.strategy.task, full_model, batches, self._replicas)
-            return self.strategy.with_problem(loss, full_model)
+            return self.strategy.check_loss(
+                full_model, nullcontext, self._replicas, [*self.pipeline.stage.parameters()]
+            )
 
-        loss_on_last_stage = self._on_last_stage(checked_loss)
+        with self._on_copies(), probing(self.strategy.task) as task:
+            with raise_on_all_ranks(self.comm, ValueError):
+                self._on_last_stage(partial(self._try_loss, task))
+                if not self.pipeline.last:
+                    self._try_loss(task, None)
+            loss_on_last_stage = self._on_last_stage(checked_loss)
         # The loss may need larger micro-batches, and all stages must use the same size.
         batches.min_samples, size = watched(self.comm).bcast(
             (batches.min_samples, batches.loading.micro_batch), self._last_stage_rank
@@ -181,13 +186,25 @@ class PipelineLayout(Layout):
         )  # which can be pickled
         return replace(agreed, function=self.strategy.task.loss)  # type: ignore[no-any-return]
 
-    def _try_loss(self, full_model: nn.Module | None) -> None:
+    @contextmanager
+    def _on_copies(self) -> Iterator[None]:
+        """Inside, the pipeline runs a copy of each stage (a collective call)."""
+        stage = self.pipeline.stage
+        with raise_on_all_ranks(self.comm):
+            self.pipeline.stage = cast("Any", copy_of(stage))
+        try:
+            yield
+        finally:
+            free(self.pipeline.stage)
+            self.pipeline.stage = stage
+
+    def _try_loss(self, task: Task, full_model: nn.Module | None) -> None:
         """Run the loss up to its call of the model, and to its end on the ranks that have `full_model`."""
         data = self.strategy.batches.filler().data
 
         def loss(model: Any) -> Any:
             with seeded(0):
-                return self.strategy.task.loss(model, deepcopy(data))
+                return task.loss(model, deepcopy(data))
 
         try:
             inputs = calls.capture_model_input(loss, self.model)
@@ -255,12 +272,17 @@ class PipelineLayout(Layout):
 
     # ---- figures -------------------------------------------------------------------------------------------------
 
-    def evaluate(self, trial: int | None = None) -> dict[str, float]:
+    def evaluate(self) -> dict[str, float]:
         """Evaluate on each replica's last stage, and broadcast the metrics or the error to all ranks."""
-        options: dict[str, Any] = {} if trial is None else {"trial": trial}
-        if poll := self.strategy.poll:
-            options["poll"] = partial(calls.poll_on_all_stages, self.pipeline, poll)
+        poll = self.strategy.poll
+        return self._evaluate(poll=poll and partial(calls.poll_on_all_stages, self.pipeline, poll))
 
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """Evaluate copies of the stages on the first batches."""
+        with self._on_copies(), probing(self.strategy.host_task) as task:
+            return self._evaluate(trial=batches, task=task)
+
+    def _evaluate(self, **options: Any) -> dict[str, float]:
         def evaluate_or_error(full_model: nn.Module) -> dict[str, float] | TrialError | Interrupted:
             try:
                 return self.strategy.evaluate_among(self._replicas, model=full_model, **options)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -57,6 +58,7 @@ from hpcdl.train.strategies.base import BeforeBackward, MakeModel
 from hpcdl.train.sums.compressed import ONE_NODE_NOTE
 from hpcdl.train.task.batch_norm import require_same_backward
 from hpcdl.train.task.loss import Loss
+from hpcdl.train.task.probing import ProbeError, copy_of, probing
 from hpcdl.utils.logs import logger
 
 
@@ -69,6 +71,8 @@ class ShardedModelLayout(ShardedLayout):
     _quantised: QuantisedReduceScatter | None = None
     _overlap: Overlap | None = None
     _is_compressed = False
+    _copy: ShardedModel | ProbeError
+    """The model on which the checks at the start run, or why there is none."""
 
     def scatter_by(self, algorithm: Any, wire_dtype: str | None, method: Method | None) -> None:
         """Refuse a compression that has no reduce-scatter."""
@@ -91,7 +95,13 @@ class ShardedModelLayout(ShardedLayout):
         self._group = group
         return_freed_memory()
         self.model = self.strategy.model = build_outside_memory(lambda: make_model(place=False), self.comm)
-        self.sharded = ShardedModel(self.model, group_mesh(self._group, device.type), device, self.comm)
+        mesh = group_mesh(self._group, device.type)
+        try:  # now, as torch cannot copy a sharded model
+            duplicate = build_outside_memory(partial(copy_of, self.model), self.comm)
+            self._copy = ShardedModel(duplicate, mesh, device, self.comm)
+        except ProbeError as error:
+            self._copy = error
+        self.sharded = ShardedModel(self.model, mesh, device, self.comm)
         release_freed_memory()
         blocks = len(self.sharded.blocks)
         self.summary = f"model sharded in {blocks} block{'s' * (blocks != 1)}"
@@ -152,8 +162,20 @@ class ShardedModelLayout(ShardedLayout):
         return None
 
     def make_loss(self) -> Loss:
-        """Check the loss on the sharded model."""
-        return self.sharded.run(super().make_loss)
+        """Check the loss on the sharded copy."""
+        if isinstance(self._copy, ProbeError):
+            return self.strategy.check_loss(self.model, lambda _: nullcontext(self._checked().model))
+        return self._copy.run(partial(self.strategy.check_loss, self._copy.model, nullcontext))
+
+    def _checked(self) -> ShardedModel:
+        if isinstance(self._copy, ProbeError):
+            raise self._copy
+        return self._copy
+
+    def end_checks(self) -> None:
+        """Drop the copy."""
+        self._copy = ProbeError("the checks are over")
+        gc.collect()  # its hooks form cycles
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Return the optimiser. Raise ValueError if it cannot step on shards."""
@@ -187,12 +209,19 @@ class ShardedModelLayout(ShardedLayout):
             self._overlap.wait()
         return value, count
 
-    def evaluate(self, trial: int | None = None) -> dict[str, float]:
+    def evaluate(self) -> dict[str, float]:
         """Evaluate with the same number of forward passes on every rank."""
+        return self._evaluate(self.sharded, poll=self.strategy.poll)
+
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """Evaluate the copy on the first batches."""
+        with probing(self.strategy.host_task) as task:
+            return self._evaluate(self._checked(), trial=batches, task=task)
+
+    def _evaluate(self, sharded: ShardedModel, **options: Any) -> dict[str, float]:
         if self.strategy.task.test is None:
             return {}
-        options: dict[str, Any] = {"equal_passes": True, "within": self._evaluation_pass}
-        options |= {"poll": self.strategy.poll} if trial is None else {"trial": trial}
+        options |= {"model": sharded.model, "equal_passes": True, "within": self._evaluation_pass}
 
         def evaluate_or_error() -> dict[str, float] | Interrupted:
             try:
@@ -200,7 +229,7 @@ class ShardedModelLayout(ShardedLayout):
             except Interrupted as error:  # `fully_shard` must finish its forward pass, or the model stays gathered
                 return error
 
-        if isinstance(outcome := self.sharded.run(evaluate_or_error), Interrupted):
+        if isinstance(outcome := sharded.run(evaluate_or_error), Interrupted):
             raise outcome
         return outcome
 

@@ -1,0 +1,140 @@
+"""Copies of the model and the task's functions for the checks at the start, which throw them away."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from copy import copy, deepcopy
+from dataclasses import replace
+from functools import partial
+from types import CellType, FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from hpcdl.torch.private import copy_on_write
+from hpcdl.torch.random_states import keeping_random_states
+from hpcdl.train.data.randomness import find_generators, preserving_generators
+
+if TYPE_CHECKING:
+    from hpcdl.train.task.definition import Task
+
+PERTURBATION = 0.3
+"""The noise on a layer's output for inputs of size 1. More would make deep models amplify their rounding errors."""
+
+type Copied = Callable[[nn.Module], AbstractContextManager[nn.Module]]
+"""Yields the model on which a check runs: `throwaway`, or `nullcontext` for one that is a copy already."""
+
+
+class ProbeError(ValueError):
+    """A check cannot run without touching the model that is to be trained."""
+
+
+def copy_of(model: nn.Module) -> nn.Module:
+    """Return a model that shares nothing with this one. Raise ProbeError if it cannot be copied."""
+    try:
+        memo = _tensor_copies(model)
+        duplicate = deepcopy(model, memo)
+    except Exception as error:
+        raise ProbeError(f"copy.deepcopy fails on the model ({type(error).__name__}: {error})") from error
+    for module in duplicate.modules():
+        for functions in (vars(module), module._forward_hooks, module._forward_pre_hooks):
+            for key, function in [*functions.items()]:
+                if isinstance(function, FunctionType) and function.__closure__:
+                    functions[key] = _bound_to_copies(function, memo)
+    return duplicate
+
+
+def _tensor_copies(model: nn.Module) -> dict[int, Any]:
+    """Return the copies that `deepcopy` cannot make, or that need no memory, by the id of their originals."""
+    copies: dict[int, Any] = {}
+    for module in model.modules():
+        for tensor in (*vars(module).values(), *module.buffers(recurse=False), *module.parameters(recurse=False)):
+            if not isinstance(tensor, Tensor):
+                continue
+            if isinstance(tensor, nn.UninitializedBuffer):
+                copies[id(tensor)] = nn.UninitializedBuffer(False, tensor.device, tensor.dtype)
+            elif not tensor.is_leaf:  # such as the weight of torch's first weight_norm
+                copies[id(tensor)] = tensor.detach().clone()
+            elif type(tensor) is nn.Parameter and not tensor.requires_grad:  # an adapter's base may fill the GPU
+                copies[id(tensor)] = nn.Parameter(copy_on_write(tensor.detach()), requires_grad=False)
+    return copies
+
+
+def _bound_to_copies(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
+    """Return a hook that writes to the copy. `deepcopy` leaves one such as `lambda *_: self.save()` on the original."""
+    cells = []
+    for cell in function.__closure__ or ():
+        is_copied = cell != CellType() and id(cell.cell_contents) in copies
+        cells.append(CellType(copies[id(cell.cell_contents)]) if is_copied else cell)
+    bound = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, tuple(cells))
+    bound.__kwdefaults__ = function.__kwdefaults__
+    return bound
+
+
+@contextmanager
+def throwaway(model: nn.Module) -> Iterator[nn.Module]:
+    """Yield a copy of the model. Inside, a call of the model itself raises ProbeError."""
+    duplicate = copy_of(model)
+    shared = {*duplicate.modules()}  # a module's own __deepcopy__ may say so
+    with ExitStack() as stack:
+        for module in model.modules():
+            if module not in shared and not isinstance(module, torch.jit.ScriptModule):  # which takes no hook
+                stack.enter_context(module.register_forward_pre_hook(_refuse_call, prepend=True))
+        try:
+            yield duplicate
+        finally:
+            free(duplicate)
+
+
+def free(duplicate: nn.Module) -> None:
+    """Give back the memory of a copy's parameters now, as reference cycles may keep the copy itself."""
+    for module in duplicate.modules():
+        if not isinstance(module, torch.jit.ScriptModule):
+            module._parameters.clear()
+
+
+def _refuse_call(*_: object) -> NoReturn:
+    raise ProbeError("the function runs the task's model by another name than its argument")
+
+
+@contextmanager
+def probing(task: Task) -> Iterator[Task]:
+    """Yield the task with copies of the functions that are objects. Inside, nothing is compiled or differentiated.
+
+    Afterwards the random generators are as before.
+    """
+    functions = {name: getattr(task, name) for name in ("loss", "measure", "predict", "metrics")}
+    with keeping_random_states(), preserving_generators(find_generators(functions)), _eager(), torch.no_grad():
+        yield replace(task, **{name: _copied(function) for name, function in functions.items()})
+
+
+def _copied(function: Any) -> Any:
+    """Return a function whose calls leave the attributes of this one alone, such as a loss module's buffers."""
+    if isinstance(function, partial):
+        return partial(_copied(function.func), *map(_copied, function.args), **function.keywords)
+    if isinstance(function, nn.Module):
+        return copy_of(function)
+    if isinstance(function, MethodType):
+        is_module = isinstance(function.__self__, nn.Module)
+        return MethodType(function.__func__, _copied(function.__self__)) if is_module else function
+    return copy(function) if callable(function) else function
+
+
+def _eager() -> AbstractContextManager[Any]:
+    """Return a context without torch.compile, which would take long and count towards the limit of recompilations."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+
+
+@torch.no_grad()
+def perturb(parameters: Iterable[Tensor], seed: int = 0) -> None:
+    """Add noise to a copy's trainable parameters. A head of zeros gives all samples one loss, which hides any fault."""
+    for parameter in parameters:
+        if parameter.requires_grad and parameter.is_floating_point() and not nn.parameter.is_lazy(parameter):
+            inputs = parameter.shape[1:].numel() if parameter.ndim > 1 else 10
+            values = parameter.to_local() if hasattr(parameter, "to_local") else parameter
+            generator = torch.Generator(values.device).manual_seed(seed := seed + 1)
+            noise = torch.randn(values.shape, generator=generator, dtype=values.dtype, device=values.device)
+            values.add_(noise, alpha=PERTURBATION / max(1, inputs) ** 0.5)
