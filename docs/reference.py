@@ -110,11 +110,11 @@ renew it before a resume. These are secret:
 
 - An option that is marked in any of the task's functions, as in `def data(login: Annotated[str, "secret"] = "")`.
   In Python, write `Task(..., secrets=("login",))`.
-- An option or a dict's key whose name ends as `hf_token`, `api_key`, `db_password`, `client_secret` or `credentials`
-  do. A tokenizer's `pad_token` is not, nor is `max_tokens` or a short word, as in `--pool-token mean`.
-  A longer word is hidden, so `hpcdl evaluate` asks for it again.
-- The secret part of a text: `postgres://me:PASSWORD@host`, `Server=host;Pwd=PASSWORD`, `?token=TOKEN`, a signed URL's
-  query, or `Bearer TOKEN`.
+- An option or a dict's key with a word such as `key`, `token`, `password`, `secret`, `auth` or `pat` in its name, and a
+  text with a setting of such a name, as in `Server=host;Pwd=PASSWORD` or `?token=TOKEN`. A whole number is secret only if
+  the word is the last, so `key_size` is not. The rule errs towards hiding: `hpcdl evaluate` asks for `pad_token` again
+  unless its default is empty, and a resume does not notice a new one. Rename such an option.
+- The password in a URL: `postgres://me:PASSWORD@host`.
 
 What your own code prints or saves is not filtered. Other users of a node can read a command line, so prefer `--config`
 or an environment variable.

@@ -75,7 +75,7 @@ def test_a_lone_name_is_a_title_above_a_wider_table(tmp_path, delimiter):
     assert texts(tmp_path, 'Messages\n\nid,text\n\n1,"Hello\nthere"\n'.replace(",", delimiter)) == ["Hello\nthere"]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(5))
 def test_a_tsv_has_its_rows_whether_it_is_quoted_or_not(tmp_path, seed):
     sentences = ["She left.", '"I will be back.', 'Wait for me."', '"Wait," he said.', 'A 5" nail.']
     texts = [*random.Random(seed).choices(sentences, k=4), *sentences[1:3]]

@@ -187,7 +187,7 @@ def test_a_declared_buffer_costs_no_further_pass_and_the_error_shows_the_declara
 
     train(averaging(change, ema=ZEROS), MPI.COMM_SELF, way)
     assert len(calls) == 2 * 6
-    with pytest.raises(hpcdl.HpcdlError, match='exact_state = {"ema": "mean"}'):
+    with pytest.raises(hpcdl.HpcdlError, match=r'exact_state = \{"ema": "mean"\}'):
         train(Net(change, ema=ZEROS), comm, way)
 
 

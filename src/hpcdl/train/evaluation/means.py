@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 PROBED_SAMPLES, PROBE_SAMPLES = 40, 8
 """At most this many test samples, in batches of at most this size, are compared with their parts."""
-PERTURBATIONS = 3
-"""An untrained model often predicts one class for all samples, and then F1 is the same for a batch and its parts."""
+PERTURBATIONS, HEAD_NOISE = 4, 2.0
+"""The last layer is perturbed this often and this much: where a model predicts one class, even F1 looks like a mean."""
 
 
 def measure_problem(
@@ -60,6 +60,8 @@ def measure_problem(
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
             duplicate.eval()
             probes = cache(partial(_probes, test, batch_size))
+            candidates = duplicate.parameters() if parameters is None else parameters
+            head = [parameter for parameter in candidates if parameter.requires_grad][-2:]
             for number in range(PERTURBATIONS + 1):
                 names = [*_mismatches(probes, measured, tolerances([*duplicate.parameters()])[1])]
                 # Once, rounding may have changed a predicted class.
@@ -71,7 +73,7 @@ def measure_problem(
                     )
                 if task.train.has_first_checks:
                     break
-                perturb(duplicate.parameters() if parameters is None else parameters, seed=1000 * (number + 1))
+                perturb(head, len(head) * number, HEAD_NOISE)
     except Exception as error:  # the trial of the evaluation reports a real fault
         logger.debug("measure() could not be checked on small batches: %s", error)
     return None

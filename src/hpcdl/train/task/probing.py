@@ -39,6 +39,8 @@ def copy_of(model: nn.Module) -> nn.Module:
         duplicate = deepcopy(model, memo)
     except Exception as error:
         raise ProbeError(f"copy.deepcopy fails on the model ({type(error).__name__}: {error})") from error
+    if {*model.modules(), *model.parameters()} & {*duplicate.modules(), *duplicate.parameters()}:
+        raise ProbeError("copy.deepcopy of the model returns some of its own modules or parameters")
     for module in duplicate.modules():
         for functions in (vars(module), module._forward_hooks, module._forward_pre_hooks):
             for key, function in [*functions.items()]:
@@ -78,10 +80,9 @@ def _bound_to_copies(function: FunctionType, copies: dict[int, Any]) -> Function
 def throwaway(model: nn.Module) -> Iterator[nn.Module]:
     """Yield a copy of the model. Inside, a call of the model itself raises ProbeError."""
     duplicate = copy_of(model)
-    shared = {*duplicate.modules()}  # a module's own __deepcopy__ may say so
     with ExitStack() as stack:
         for module in model.modules():
-            if module not in shared and not isinstance(module, torch.jit.ScriptModule):  # which takes no hook
+            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hook
                 stack.enter_context(module.register_forward_pre_hook(_refuse_call, prepend=True))
         try:
             yield duplicate
@@ -91,9 +92,9 @@ def throwaway(model: nn.Module) -> Iterator[nn.Module]:
 
 def free(duplicate: nn.Module) -> None:
     """Give back the memory of a copy's parameters now, as reference cycles may keep the copy itself."""
-    for module in duplicate.modules():
-        if not isinstance(module, torch.jit.ScriptModule):
-            module._parameters.clear()
+    for parameter in duplicate.parameters():
+        if type(parameter) is nn.Parameter and parameter.layout == torch.strided:
+            parameter.data = parameter.new_empty(0)
 
 
 def _refuse_call(*_: object) -> NoReturn:
@@ -129,7 +130,7 @@ def _eager() -> AbstractContextManager[Any]:
 
 
 @torch.no_grad()
-def perturb(parameters: Iterable[Tensor], seed: int = 0) -> None:
+def perturb(parameters: Iterable[Tensor], seed: int = 0, size: float = PERTURBATION) -> None:
     """Add noise to a copy's trainable parameters. A head of zeros gives all samples one loss, which hides any fault."""
     for parameter in parameters:
         if parameter.requires_grad and parameter.is_floating_point() and not nn.parameter.is_lazy(parameter):
@@ -137,4 +138,4 @@ def perturb(parameters: Iterable[Tensor], seed: int = 0) -> None:
             values = parameter.to_local() if hasattr(parameter, "to_local") else parameter
             generator = torch.Generator(values.device).manual_seed(seed := seed + 1)
             noise = torch.randn(values.shape, generator=generator, dtype=values.dtype, device=values.device)
-            values.add_(noise, alpha=PERTURBATION / max(1, inputs) ** 0.5)
+            values.add_(noise, alpha=size / max(1, inputs) ** 0.5)
