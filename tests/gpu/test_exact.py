@@ -24,6 +24,7 @@ class Elementwise(nn.Module):
         self.weights = nn.ParameterList(torch.ones(length, device=device) for length in (0, 7, 5000, 5000))
         self.weights[1].data = self.weights[1].data.bfloat16()
         self.unused = nn.Parameter(torch.ones(2, device=device))
+        self.exact_state = {"running_mean": "mean"}
         self.register_buffer("running_mean", torch.zeros(5, device=device))
         self.register_buffer("constant", torch.arange(3, device=device))
         self.branch = branch

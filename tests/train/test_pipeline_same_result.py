@@ -28,6 +28,7 @@ class Spiky(nn.Linear):
 
     def __init__(self):
         super().__init__(WIDTH, WIDTH)
+        self.exact_state = {"steps": "mean", "centre": "mean"}
         self.register_buffer("steps", torch.zeros((), dtype=torch.int64))
         self.register_buffer("centre", torch.ones(WIDTH))
 
@@ -178,6 +179,7 @@ class Total(nn.Module):
     def __init__(self, keeps=1.0):
         super().__init__()
         self.keeps = keeps
+        self.exact_state = {"total": "mean"} if keeps < 1 else {}
         self.register_buffer("total", torch.zeros(4))
 
     def forward(self, x):
@@ -188,7 +190,7 @@ class Total(nn.Module):
 @pytest.mark.thorough
 def test_state_that_would_depend_on_the_layout_is_refused_on_all_stages(comm):
     task, both = of_layers(lambda: (nn.Linear(4, 4), Total(), nn.Linear(4, 4))), Total(0.5)
-    with pytest.raises(HpcdlError, match=r"1\.total is a sum to which forward adds"):
+    with pytest.raises(HpcdlError, match=r"1\.total is changed in forward"):
         digest(task, comm, SameResultPipelineConfig())
     task = replace(task, make=lambda: nn.Sequential(nn.Linear(4, 4), both, nn.Linear(4, 4), both))
     with pytest.raises(HpcdlError, match="total is changed in forward"):

@@ -61,7 +61,9 @@ def _tensor_copies(model: nn.Module) -> dict[int, Any]:
             elif not tensor.is_leaf:  # such as the weight of torch's first weight_norm
                 copies[id(tensor)] = tensor.detach().clone()
             elif type(tensor) is nn.Parameter and not tensor.requires_grad:  # an adapter's base may fill the GPU
-                copies[id(tensor)] = nn.Parameter(copy_on_write(tensor.detach()), requires_grad=False)
+                values = copy_on_write(tensor.detach())
+                if values is not None:
+                    copies[id(tensor)] = nn.Parameter(values, requires_grad=False)
     return copies
 
 
