@@ -54,12 +54,14 @@ def test_a_layer_that_cannot_be_repeated_is_refused_by_name(comm, monkeypatch, o
         trained(comm, itertools.count(1).__next__, activation_checkpointing=True, **options)
 
 
-def test_the_loss_that_balances_experts_is_not_refused(comm):
+def test_the_loss_that_balances_experts_must_be_allowed(comm):
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 2}
     config = transformers.MixtralConfig(
         vocab_size=30, num_hidden_layers=1, output_router_logits=True, router_aux_loss_coef=1.0, **sizes
     )
     tokens = torch.randint(30, (16, 6), generator=torch.Generator().manual_seed(0))
     task = Task("mixtral", lambda: transformers.MixtralForCausalLM(config), {"input_ids": tokens, "labels": tokens})
-    result = fit(task, from_options({"max_steps": 1, "batch_size": 8}), comm)
-    assert result.status == 0 and result.model.router_aux_loss_coef == 1
+    options = {"max_steps": 1, "batch_size": 8, "micro_batch": 4}
+    with pytest.raises(ValueError, match="--allow loss"):
+        fit(task, from_options(options), comm)
+    assert fit(task, from_options(options | {"allow": "loss"}), comm).status == 0

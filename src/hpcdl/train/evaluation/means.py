@@ -19,7 +19,7 @@ from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.evaluation.evaluate import measure_batch, weighted_means
 from hpcdl.train.task.checks import REPETITIONS, tolerances
 from hpcdl.train.task.loss import Loss
-from hpcdl.train.task.probing import Copied, perturb, probing, throwaway
+from hpcdl.train.task.probing import Access, perturb, probing
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
@@ -30,6 +30,10 @@ PROBED_SAMPLES, PROBE_SAMPLES = 40, 8
 """At most this many test samples, in batches of at most this size, are compared with their parts."""
 PERTURBATIONS, HEAD_NOISE = 4, 2.0
 """The last layer is perturbed this often and this much: where a model predicts one class, even F1 looks like a mean."""
+NO_MEAN = (
+    "compute {!r} of measure() in metrics(), which gets the whole test set, return (sum, count) for it, or fix the "
+    "test batches by --eval-batch-size. It is no mean of the samples, so it would depend on the number of ranks"
+)
 
 
 def measure_problem(
@@ -38,14 +42,13 @@ def measure_problem(
     loss: Loss,
     batch_size: int,
     move: Callable[[Any], Any],
-    copied: Copied = throwaway,
-    parameters: Iterable[Tensor] | None = None,
+    access: Access | None = None,
 ) -> str | None:
     """Return why a metric is no mean over the test samples; None if all are, or if that cannot be checked.
 
-    `batch_size` is that of the evaluation, and `move` brings a batch to the model's device. `check_task` documents
-    `copied` and `parameters`.
+    `batch_size` is that of the evaluation, and `move` brings a batch to the model's device.
     """
+    access = access or Access()
     test = task.test
     if test is None or test.is_stream or not task.has_own_measure:
         return None
@@ -56,23 +59,18 @@ def measure_problem(
         return weighted_means([measure_batch(duplicate, copied_task, loss, micro, move) for micro in micro_batches])
 
     try:
-        with warnings.catch_warnings(), probing(task) as copied_task, copied(model) as duplicate:
+        with warnings.catch_warnings(), probing(task) as copied_task, access.copied(model) as duplicate:
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
             duplicate.eval()
             probes = cache(partial(_probes, test, batch_size))
-            candidates = duplicate.parameters() if parameters is None else parameters
-            head = [parameter for parameter in candidates if parameter.requires_grad][-2:]
-            for number in range(PERTURBATIONS + 1):
-                names = [*_mismatches(probes, measured, tolerances([*duplicate.parameters()])[1])]
+            head = [parameter for parameter in access.parameters(duplicate) if parameter.requires_grad][-2:]
+            tolerance = tolerances([*duplicate.parameters()])[1]
+            for number in range(1 if task.train.has_first_checks else PERTURBATIONS + 1):
+                names = [*_mismatches(probes, measured, tolerance, access.anywhere)]
                 # Once, rounding may have changed a predicted class.
-                if repeated := [name for name in names if names.count(name) >= min(2, len(probes(0)))]:
-                    return (
-                        f"compute {repeated[0]!r} of measure() in metrics(), which gets the whole test set, return "
-                        "(sum, count) for it, or fix the test batches by --eval-batch-size. It is no mean of the "
-                        "samples, so it would depend on the number of ranks"
-                    )
-                if task.train.has_first_checks:
-                    break
+                repeated = [name for name in names if names.count(name) >= min(2, len(probes(0)))]
+                if access.anywhere(bool(repeated)):
+                    return next((NO_MEAN.format(name) for name in repeated), None)
                 perturb(head, len(head) * number, HEAD_NOISE)
     except Exception as error:  # the trial of the evaluation reports a real fault
         logger.debug("measure() could not be checked on small batches: %s", error)
@@ -90,18 +88,23 @@ def _probes(test: Samples, batch_size: int, variant: int) -> list[Probe]:
 
 
 def _mismatches(
-    probes: Callable[[int], list[Probe]], measured: Callable[..., dict[str, float]], tolerance: float
+    probes: Callable[[int], list[Probe]],
+    measured: Callable[..., dict[str, float]],
+    tolerance: float,
+    anywhere: Callable[[bool], bool],
 ) -> Iterator[str]:
     """Yield the metrics in which a probe differs from its parts, but for the loss and those that are random."""
+    is_close = partial(math.isclose, rel_tol=tolerance, abs_tol=tolerance**2)
     for number, probe in enumerate(probes(0)):
-        wholes = measured([probe.full_batch])
-        for name, combined in measured(probe.parts).items():
-            whole = wholes.get(name, math.nan)
-            if name == "test_loss" or not math.isfinite(whole):
-                continue
-            if math.isclose(whole, combined, rel_tol=tolerance, abs_tol=tolerance**2):
-                continue
-            repeated = ((probes(variant)[number], variant) for variant in range(1, REPETITIONS + 1))
-            values = ((measured([again.full_batch], seed), measured(again.parts, seed)) for again, seed in repeated)
-            if all((first.get(name), second.get(name)) == (whole, combined) for first, second in values):
-                yield name
+        whole = measured([probe.full_batch])
+        combined = measured(probe.parts)
+        names = [name for name in combined if name != "test_loss" and math.isfinite(whole.get(name, math.nan))]
+        names = [name for name in names if not is_close(whole[name], combined[name])]
+        for variant in range(1, REPETITIONS + 1):
+            if not anywhere(bool(names)):
+                break
+            again = probes(variant)[number]
+            for first, batches in ((whole, [again.full_batch]), (combined, again.parts)):
+                second = measured(batches, variant)
+                names = [name for name in names if second.get(name) == first[name]]
+        yield from names

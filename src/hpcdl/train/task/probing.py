@@ -9,7 +9,7 @@ from copy import copy, deepcopy
 from dataclasses import replace
 from functools import partial
 from types import CellType, FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 
 PERTURBATION = 0.3
 """The noise on a layer's output for inputs of size 1. More would make deep models amplify their rounding errors."""
-
-type Copied = Callable[[nn.Module], AbstractContextManager[nn.Module]]
-"""Yields the model on which a check runs: `throwaway`, or `nullcontext` for one that is a copy already."""
 
 
 class ProbeError(ValueError):
@@ -90,6 +87,17 @@ def throwaway(model: nn.Module) -> Iterator[nn.Module]:
             yield duplicate
         finally:
             free(duplicate)
+
+
+class Access(NamedTuple):
+    """How the checks get at a model. The defaults suit one that is whole on this rank."""
+
+    copied: Callable[[nn.Module], AbstractContextManager[nn.Module]] = throwaway
+    """Yields the model to run; `nullcontext` if it is a copy already."""
+    parameters: Callable[[nn.Module], Iterable[Tensor]] = nn.Module.parameters
+    """Returns those of the copy's parameters that this rank can perturb."""
+    anywhere: Callable[[bool], bool] = bool
+    """Returns whether a condition holds on any of the ranks that must run the same passes."""
 
 
 def free(duplicate: nn.Module) -> None:

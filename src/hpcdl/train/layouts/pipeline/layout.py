@@ -55,7 +55,7 @@ from hpcdl.train.sums.algorithm import algorithm_of
 from hpcdl.train.sums.rules import independence
 from hpcdl.train.task.checks import check_batch_norm
 from hpcdl.train.task.loss import Loss, cross_entropy
-from hpcdl.train.task.probing import copy_of, free, probing
+from hpcdl.train.task.probing import Access, copy_of, free, probing
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
@@ -166,9 +166,8 @@ class PipelineLayout(Layout):
         check_batch_norm(self.model, batches)
 
         def checked_loss(full_model: nn.Module) -> Loss:
-            return self.strategy.check_loss(
-                full_model, nullcontext, self._replicas, [*self.pipeline.stage.parameters()]
-            )
+            access = Access(copied=nullcontext, parameters=lambda _: self.pipeline.stage.parameters())
+            return self.strategy.check_loss(full_model, access, self._replicas)
 
         with self._on_copies(), probing(self.strategy.task) as task:
             with raise_on_all_ranks(self.comm, ValueError):

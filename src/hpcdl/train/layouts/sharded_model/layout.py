@@ -58,7 +58,7 @@ from hpcdl.train.strategies.base import BeforeBackward, MakeModel
 from hpcdl.train.sums.compressed import ONE_NODE_NOTE
 from hpcdl.train.task.batch_norm import require_same_backward
 from hpcdl.train.task.loss import Loss
-from hpcdl.train.task.probing import ProbeError, copy_of, probing
+from hpcdl.train.task.probing import Access, ProbeError, copy_of, probing
 from hpcdl.utils.logs import logger
 
 
@@ -163,9 +163,12 @@ class ShardedModelLayout(ShardedLayout):
 
     def make_loss(self) -> Loss:
         """Check the loss on the sharded copy."""
-        if isinstance(self._copy, ProbeError):
-            return self.strategy.check_loss(self.model, lambda _: nullcontext(self._checked().model))
-        return self._copy.run(partial(self.strategy.check_loss, self._copy.model, nullcontext))
+        access = Access(
+            copied=lambda _: nullcontext(self._checked().model),
+            anywhere=lambda holds: any(self.strategy.group.gather(holds)),
+        )
+        check = partial(self.strategy.check_loss, self.model, access)
+        return check() if isinstance(self._copy, ProbeError) else self._copy.run(check)
 
     def _checked(self) -> ShardedModel:
         if isinstance(self._copy, ProbeError):
