@@ -67,18 +67,22 @@ def test_a_decay_ends_at_the_lowest_learning_rate(schedule, middle):
     assert rates == pytest.approx([1, middle, 0.2])
 
 
-def test_a_function_with_another_frameworks_name_gets_a_note_unless_it_is_used(task, monkeypatch):
+def test_a_function_with_another_frameworks_name_gets_a_note_if_the_task_lacks_ours(task, monkeypatch):
     notes = []
     monkeypatch.setattr(logging.getLogger("hpcdl"), "info", lambda text, *values: notes.append(text % values))
-    task("def loss_fn(a, b): pass\ndef compute_metrics(a): pass\ndef measure(model, batch): compute_metrics(0)")
-    assert len(notes) == 1 and notes[0].startswith("loss_fn()") and notes[0].endswith("looks for loss()")
+    task("def loss_fn(a, b): pass\ndef compute_metrics(a): pass\ndef metrics(a, b): compute_metrics(0)")
+    assert (
+        len(notes) == 1
+        and notes[0].startswith("hpcdl does not call loss_fn()")
+        and notes[0].endswith("looks for loss()")
+    )
 
 
-def test_a_method_with_lightnings_name_gets_a_note_unless_it_is_used(task, monkeypatch):
+def test_a_method_with_lightnings_name_gets_a_note(task, monkeypatch):
     notes = []
     monkeypatch.setattr(logging.getLogger("hpcdl"), "info", lambda text, *values: notes.append(text % values))
-    task("class Net:\n def training_step(s): pass\n def compute_loss(s): pass\n def forward(s): s.compute_loss()")
-    assert len(notes) == 1 and notes[0].startswith("Net.training_step()") and notes[0].endswith("looks for loss()")
+    task("class Net:\n def training_step(s): pass")
+    assert len(notes) == 1 and "Net.training_step()" in notes[0] and notes[0].endswith("looks for loss()")
     with pytest.raises(DataError, match=r"no function model: .*; model_init\(\) belongs in model\(\)$"):
         task("model_init = model\ndel model")
 

@@ -151,7 +151,7 @@ def test_runs_that_end_inside_epochs_resume_to_the_same_early_stop_and_plateaus(
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"loss": lambda m, b: (plain(m, b), m(b[0]).square().mean())}, "is not one. Return the loss alone"),
+        ({"loss": lambda m, b: (plain(m, b), m(b[0]).square().mean())}, "return the loss alone.* is not one"),
         ({"loss": lambda m, b: (plain(m, b), {"aux": 1})}, "got a dict. Return the loss alone"),
         ({"loss": lambda m, b: plain(m, b).detach()}, "does not depend on a trainable parameter"),
         ({"make": lambda: linear().requires_grad_(False)}, "no parameter to train"),
