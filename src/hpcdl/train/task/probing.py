@@ -54,7 +54,8 @@ def _tensor_copies(model: nn.Module) -> dict[int, Any]:
             if not isinstance(tensor, Tensor):
                 continue
             if isinstance(tensor, nn.UninitializedBuffer):
-                copies[id(tensor)] = nn.UninitializedBuffer(False, tensor.device, tensor.dtype)
+                kind: Any = type(tensor)
+                copies[id(tensor)] = kind(False, tensor.device, tensor.dtype)
             elif not tensor.is_leaf:  # such as the weight of torch's first weight_norm
                 copies[id(tensor)] = tensor.detach().clone()
             elif type(tensor) is nn.Parameter and not tensor.requires_grad:  # an adapter's base may fill the GPU
