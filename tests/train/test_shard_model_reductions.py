@@ -32,6 +32,7 @@ class Centred(nn.Module):
         super().__init__()
         self.layer, self.rare = nn.Linear(71, 71), nn.Parameter(torch.zeros(71))
         self.register_buffer("centre", torch.ones(71))
+        self.exact_state = {"centre": "mean"}
 
     def forward(self, x):
         y = self.layer(x) - self.centre.clone()
