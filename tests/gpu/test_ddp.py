@@ -313,6 +313,25 @@ def test_buffers_are_copied_by_few_calls_while_backwards_kernels_are_pending(
     assert torchdevice.waits_for(stream) == waits and check_consistent(net, comm) is None
 
 
+def test_a_training_pass_gets_rank_0s_buffers_without_a_wait(comm, gpu, stream, auto_by_nccl, torchdevice):
+    layer, x = nn.Linear(3, 1, device=gpu), torch.ones(3, device=gpu)
+    layer.register_buffer("scale", torch.ones(3, device=gpu))
+    layer.register_forward_pre_hook(lambda _, inputs: inputs[0] * layer.scale)
+    model = DistributedDataParallel(layer, comm)
+    model(x).sum().backward()
+    for step, evaluates in enumerate([False, True, False]):
+        model.zero_grad()
+        layer.scale.fill_(step + 10 * comm.rank)
+        waits = torchdevice.waits_for(stream)
+        if evaluates:
+            with torch.no_grad():
+                model(x)
+        loss = model(x).sum()
+        assert torchdevice.waits_for(stream) == waits
+        loss.backward()
+        assert layer.weight.grad.tolist() == [[step] * 3]
+
+
 @pytest.mark.parametrize("when", ["before forward", "through data", "during backward"])
 def test_ranks_whose_parameters_differ_are_found(comm, gpu, stream, when):
     layer, x = nn.Linear(3, 1, bias=False, device=gpu), torch.ones(3, device=gpu)
@@ -401,3 +420,17 @@ def test_one_core_for_a_gpu_is_warned_of(comm, gpu, monkeypatch):
     monkeypatch.setattr("hpcdl.torch.ddp.overlap.usable_cores", lambda: 1)
     with nullcontext() if comm.rank else pytest.warns(RuntimeWarning, match="--cpus-per-task"):
         DistributedDataParallel(network(gpu), comm=comm)
+
+
+def test_on_one_rank_the_wrapper_neither_waits_nor_copies(gpu, torchdevice):
+    module = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2)).to(gpu)
+    x, found = torch.arange(12.0, device=gpu).view(3, 4), []
+    for is_wrapped in False, True:
+        model = DistributedDataParallel(module, MPI.COMM_SELF) if is_wrapped else module
+        for _ in range(2):
+            module.zero_grad()
+            before = torchdevice.counts()
+            model(x).square().sum().backward()
+        counts = torchdevice.counts(before)
+        found.append((counts["kernels"], counts["waits"], [each.grad.tolist() for each in module.parameters()]))
+    assert found[1] == found[0]
