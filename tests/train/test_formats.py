@@ -168,7 +168,7 @@ def test_a_newer_checkpoint_is_refused_and_not_passed_over(comm: MPI.Intracomm, 
 @pytest.mark.thorough
 def test_a_trainer_refuses_a_newer_state_and_a_foreign_one(comm: MPI.Intracomm, folder: Path) -> None:
     trainer = training.make_run(training.noise(20, torch.float32), comm)
-    for state, words in (({"format": "hpcdl training", "version": 6}, "format version 6"), ([1], "no trainer's state")):
+    for state, words in (({"format": "hpcdl training", "version": 7}, "format version 7"), ([1], "no trainer's state")):
         save_checkpoint(folder, sampler=state, comm=comm, **trainer.strategy.stateful())
         with pytest.raises(CheckpointError, match=words):
             trainer.resume(folder)

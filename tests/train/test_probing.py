@@ -15,10 +15,11 @@ from torch import nn  # noqa: E402
 from torch.nn.functional import cross_entropy  # noqa: E402
 from torch.utils.data import DataLoader, default_collate  # noqa: E402
 
+from hpcdl.torch.checkpoint import CheckpointError  # noqa: E402
 from hpcdl.train import ConfigError, Run, Task, fit  # noqa: E402
 from hpcdl.train.checkpoint import state  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
-from hpcdl.train.task.probing import throwaway  # noqa: E402
+from hpcdl.train.task import probing  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
 
@@ -112,10 +113,86 @@ def test_a_model_and_a_loss_with_state_get_the_plain_loops_bits(test, comm):
 
 def test_a_copy_may_write_to_its_frozen_parameters(comm):
     model = network().requires_grad_(False)
-    with throwaway(model) as duplicate:
+    with probing.throwaway(model) as duplicate:
         duplicate[0].weight.add_(1)
         assert torch.equal(duplicate[0].weight, model[0].weight + 1)
     assert_same_model(model, network(), 0)
+
+
+class Merging(nn.Linear):
+    """As loralib's layer, it adds its adapter to its frozen weight in evaluation mode."""
+
+    def __init__(self):
+        super().__init__(4, 41)
+        self.weight.requires_grad_(False)
+
+    def train(self, mode=True):
+        self.weight.data += (self.training - mode) * self.bias.data[:, None]
+        return super().train(mode)
+
+
+def with_base(layer=lambda: nn.Linear(4, 41).requires_grad_(False)):
+    torch.manual_seed(0)
+    return nn.Sequential(layer(), nn.Linear(41, 4).requires_grad_(False), nn.Linear(4, 3)).double()
+
+
+def test_a_copy_shares_large_frozen_parameters_and_leaves_them_alone(comm, monkeypatch):
+    monkeypatch.setattr(probing, "COPIED_BYTES", 0)
+    model = with_base(Merging)
+    with probing.throwaway(model) as duplicate:
+        pairs = zip(model.named_parameters(), duplicate.parameters(), strict=True)
+        assert [name for (name, own), copied in pairs if own.is_set_to(copied)] == ["0.weight", "1.weight"]
+        duplicate.eval()
+    assert_same_model(model, with_base(Merging), 0)
+
+
+def test_a_copy_does_not_share_an_embedding_that_renormalises(comm, monkeypatch):
+    monkeypatch.setattr(probing, "COPIED_BYTES", 0)
+    model = nn.Embedding.from_pretrained(X.clone(), max_norm=0.1)
+    with probing.throwaway(model) as duplicate:
+        duplicate(Y)
+    assert torch.equal(model.weight, X)
+
+
+@EVERY_LAYOUT
+@pytest.mark.thorough(but="replicated")
+def test_shared_parameters_change_neither_the_verdict_nor_the_training(comm, monkeypatch, layout):
+    def trained(loss):
+        return fit(task_of(with_base, loss, test=(X, Y)), config(**LAYOUTS[layout]), comm).history[-1].test_loss
+
+    def refusal():
+        with pytest.raises(ConfigError, match="weighted mean of its parts") as refused:
+            trained(masked)
+        return str(refused.value)
+
+    with_copies = trained(usual_loss), refusal()
+    monkeypatch.setattr(probing, "COPIED_BYTES", 0)
+    assert (trained(usual_loss), refusal()) == with_copies
+
+
+@pytest.mark.thorough
+def test_a_sharded_copy_shares_large_frozen_shards(comm, monkeypatch):
+    def loss(model, batch):
+        first_shards.setdefault(model, model[0].weight.to_local().data_ptr())
+        return usual_loss(model, batch)
+
+    first_shards = {}
+    monkeypatch.setattr(probing, "COPIED_BYTES", 0)
+    fit(task_of(with_base, loss), config(**LAYOUTS["sharded model"]), comm)
+    of_copy, of_model = first_shards.values()
+    assert of_copy == of_model
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.thorough
+def test_a_collator_gets_the_global_batch_and_not_two_ranks_parts(comm):
+    def collate(samples):
+        sizes.add(len(samples))
+        return default_collate(samples)
+
+    sizes = set()
+    fit(task_of(data=DataLoader(ROWS * 3, 48, collate_fn=collate)), config(), comm)
+    assert sizes == {48, 16}
 
 
 @pytest.mark.ranks(1, 2)
@@ -198,6 +275,20 @@ def test_a_loss_that_differs_or_cannot_be_checked_is_refused_unless_it_is_allowe
 def test_a_head_of_zeros_hides_nothing_in_a_divided_model(comm, layout):
     with pytest.raises(ConfigError, match="--allow loss"):
         fit(task_of(zero_head, masked), config(**LAYOUTS[layout]), comm)
+
+
+@pytest.mark.parametrize("layout", ["sharded model", "stages"])
+@pytest.mark.thorough
+def test_a_divided_model_that_cannot_be_copied_is_refused_unless_it_is_allowed(comm, layout):
+    def make():
+        model = network()
+        model[0].lock = threading.Lock()
+        return model
+
+    task = task_of(make, test=(X, Y), measure=lambda model, batch: {"size": model(batch[0]).mean()})
+    with pytest.raises(ConfigError, match=r"(?s)deepcopy fails.*--allow loss"):
+        fit(task, config(**LAYOUTS[layout]), comm)
+    assert fit(task, config(allow="loss", **LAYOUTS[layout]), comm).status == 0
 
 
 @pytest.mark.parametrize("make", [network, zero_head])
@@ -283,3 +374,42 @@ def test_a_run_of_an_earlier_release_is_not_refused_by_the_newer_checks(comm, fo
     for epochs in (2, 3):
         with nullcontext() if is_old else pytest.raises(ConfigError, match="--allow loss"):
             assert len(fit(task_of(loss=only_in_training), config(epochs=epochs, **options), comm).history) == epochs
+
+
+def test_an_earlier_run_with_an_enclosed_generator_is_not_resumed_without_its_migration(comm, folder, monkeypatch):
+    def save_as_released(folder, sampler, **parts):
+        return save_checkpoint(folder, sampler=sampler | {"first_checks": True}, **parts)
+
+    def collate(samples):
+        x, y = default_collate(samples)
+        return x + generator.normal(), y
+
+    generator = np.random.default_rng(0)
+    save_checkpoint = state.save_checkpoint
+    monkeypatch.setattr(state, "save_checkpoint", save_as_released)
+    task = task_of(data=DataLoader(ROWS, 8, collate_fn=collate))
+    fit(task, config(checkpoint=folder), comm)
+    with pytest.raises(CheckpointError, match="resume=True"):
+        Run(task, config(), comm).resume(folder)
+
+
+@pytest.mark.thorough
+def test_a_resume_on_other_ranks_compares_a_collators_first_samples(comm, folder):
+    class Shifted(torch.utils.data.Dataset):
+        def __len__(self):
+            return len(X)
+
+        def __getitem__(self, index):
+            return X[index] + shift, Y[index]
+
+    def resume(epochs, comm):
+        task = task_of(data=DataLoader(Shifted(), 8, collate_fn=lambda rows: default_collate(rows)))
+        return fit(task, config(epochs=epochs, checkpoint=folder, resume=True), comm)
+
+    shift = 0
+    resume(1, comm)
+    alone = comm.rank == 0 and resume(2, MPI.COMM_SELF)
+    assert comm.bcast(alone and len(alone.history)) == 2
+    shift = 1
+    with pytest.raises(CheckpointError, match="data has changed"):
+        resume(3, comm)

@@ -91,18 +91,19 @@ def check(loss, samples, collate, seed=0):
 
 @pytest.mark.parametrize("kind", RANDOM_DATA)
 @pytest.mark.thorough(but="mixup")
-def test_a_loss_on_random_data_is_accepted_and_its_count_understood(kind):
+def test_a_loss_on_random_data_is_judged_as_on_any_data(kind):
     samples, collate, unpack = RANDOM_DATA[kind]
 
-    def loss(model, batch):
+    def loss(model, batch, reduction="mean"):
         x, labels = unpack(batch)
-        return cross_entropy(model(x), labels)
+        return cross_entropy(model(x), labels, reduction=reduction)
 
     def mean_and_count(model, batch):
         return loss(model, batch), len(unpack(batch)[1])
 
     for seed in range(5):
         assert not check(loss, samples, collate, seed)[1]
+        assert "It is a sum" in check(lambda model, batch: loss(model, batch, "sum"), samples, collate, seed)[1]
         weighting, problem = check(mean_and_count, samples, collate, seed)
         assert not (weighting.returns_sum or problem)
 

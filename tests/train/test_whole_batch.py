@@ -149,7 +149,7 @@ def test_ranks_that_run_other_layers_are_all_told_of_the_option(comm, way, other
         def forward(self, x):
             return self.second(x) if comm.rank and self.training else self.first(x)
 
-    with pytest.raises(hpcdl.MismatchError, match="--allow batch-norm"):
+    with pytest.raises(hpcdl.MismatchError, match=r"^Turn off LayerDrop .* --allow batch-norm"):
         model_of(comm, lambda: network(Either), **WAYS[way])
 
 

@@ -1,4 +1,4 @@
-"""Secrets are recognised by the words of their names, by a mark, or as a URL's password."""
+"""Secrets are recognised by the words of their names, by a mark, as a URL's password, or as an issued token."""
 
 import random
 import string
@@ -11,12 +11,17 @@ from hpcdl.utils.redaction import redacted, remember, remember_words, scrubbed
 
 NAMES = "token hf_token github_token use_auth_token api_key apiKey wandb_key aws_secret_access_key db_password db_pass"
 NAMES += " client_secret credentials password_file X-Api-Key Authorization db_pw dbPwd password2 hf_token_2 gemini_key"
-NAMES += " pw admin_pw key roboflow_key pat GITHUB_PAT slack_webhook keyFile pad_token api_keys dsn"
+NAMES += " pw admin_pw key roboflow_key pat GITHUB_PAT slack_webhook keyFile pad_token api_keys dsn smtppass"
 TEXTS = [
     "postgres://me:{}@db.invalid:5432/x",
     "redis://:{}@db.invalid",
     "mysql+pymysql://me:a/b@{}@db.invalid/x",
     "https://{}@git.invalid/x.git",
+    "me:{}@tcp(db.invalid)/x",
+    "me:{}@10.0.0.1:3306/x",
+    "jdbc:oracle:thin:me/{}@db.invalid",
+    "Bearer {}",
+    "hf_{0}{0}",
     "jdbc:postgresql://db.invalid/x?user=me&password={}&ssl=true",
     "host=db.invalid password='a {}' dbname=x",
     "Server=db.invalid;Uid=me;Pwd={{a;{}}};",
@@ -50,6 +55,7 @@ PUBLIC = {
     "backbone": "ViT-L-14:openai@336px",
     "prompt": "a=1; b=x",
     "weights": "resnet:v2@best",
+    "image": "torch:2.1@sha256:0123",
 }
 
 

@@ -15,13 +15,20 @@ from typing import Any
 HIDDEN = "***"
 SECRET_WORD = re.compile(
     r".*(key|token|secret|password|passwd|passphrase|credential|webhook)"
-    r"|auth|authorization|bearer|cookie|cred|dsn|jwt|(db|pg)?(pass|pwd?)|pat|sig|signature"
+    r"|auth|authorization|bearer|cookie|cred|dsn|jwt|pat|sig|signature"
+    r"|(db|pg|user|smtp|ftp|proxy|mysql|redis|mongo)?(pass|pwd?)"
 )
 """A word that makes a name secret."""
 URL_PASSWORD = re.compile(r"://([^\s/:@]*:(?!\d+/)\S*|[^\s/@]+)@")
 """user:password, unlike a port and a path, or a token in place of the user."""
 SETTING = re.compile(r"""(?<![\w.-])([\w.-]+)["']?\s*[=:](?=\s*["'{]?([^;&"'}]*))""")
 """A name and its value in a connection string, a URL's query, JSON or an HTTP header."""
+CREDENTIAL = re.compile(
+    r"\b(?:hf_|gh[opsu]_|github_pat_|glpat-|sk-|xox[bp]-)[\w-]*[A-Za-z0-9]{20}[\w-]*"
+    r"|(?<=\bBearer )[\w.~+/=-]{6,}"
+    r"|(?<!\S)[\w.-]+:(?!//)\S+(?=@(?!sha256:)(?:\w+\(|[\w-]+(?::\d|/|\.[A-Za-z]|(?:\.\d+){3})))"
+)
+"""What is secret under any name: an issued token, and user:password before a host in a URL without a scheme."""
 SHORTEST = 4
 """A shorter value is not looked for in messages, where it would match words and numbers."""
 
@@ -86,6 +93,8 @@ def _redact(name: str, value: Any, is_marked: bool, on_secret: Callable[[Any], N
     text = str(value)
     passwords = URL_PASSWORD.findall(text)
     public = URL_PASSWORD.sub(f"://{HIDDEN}@", text)
+    passwords += CREDENTIAL.findall(public)
+    public = CREDENTIAL.sub(HIDDEN, public)
     settings = [setting for name, setting in SETTING.findall(public) if _is_secret(name, text)]
     for secret in passwords + settings + " ".join(settings).split()[:1]:
         on_secret(secret)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Any, NamedTuple
@@ -71,11 +71,15 @@ class SamplerOrder:
         if isinstance(sampler, Iterator) and not isinstance(sampler, Sampler | Sized):
             raise TypeError(f"the sampler, a {self.name}, can be read only once: pass a list or a Sampler")
         self._sampler, self._dataset, self._generator = sampler, dataset, generator
-        self._generators = find_generators(*_with_inner(sampler), generator)
-        self.initial = {"generators": self._generator_states()}
-        """The sampler's state before the first epoch."""
         self._counters: list[dict[str, int]] = [{}, {}]
         """The first values of the integer attributes that `draw` has changed, such as a sampler's count of epochs."""
+        self.adopt_generators(find_generators)
+
+    def adopt_generators(self, find: Callable[..., list[Any]]) -> None:
+        """Begin a run from the present states of the generators that `find` returns for the sampler."""
+        self._generators = find(*_with_inner(self._sampler), self._generator)
+        self.initial = {"generators": self._generator_states()}
+        """The sampler's state before the first epoch."""
         self.restart(self.initial)
 
     def restart(self, initial: dict[str, Any]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import random
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from hashlib import blake2b
@@ -41,7 +41,13 @@ def _hash_of(text: str) -> blake2b:
     return blake2b(text.encode(), digest_size=4)
 
 
-def find_generators(*owners: Any) -> list[Any]:
+def _globals_and_defaults(function: FunctionType) -> Iterable[Any]:
+    return *function.__globals__.values(), *(function.__defaults__ or ())
+
+
+def find_generators(
+    *owners: Any, of_function: Callable[[FunctionType], Iterable[Any]] = _globals_and_defaults
+) -> list[Any]:
     """Return the generators that datasets, samplers or collators hold, or that are globals of their files."""
     generators = []
     seen = dict[int, Any]()
@@ -50,7 +56,7 @@ def find_generators(*owners: Any) -> list[Any]:
         unseen = {id(value): value for value in level if id(value) not in seen}
         seen |= unseen
         generators += [value for value in unseen.values() if isinstance(value, GENERATORS)]
-        level = [referent for value in unseen.values() for referent in _referents(value)]
+        level = [referent for value in unseen.values() for referent in _referents(value, of_function)]
     return [
         generator
         for generator in generators
@@ -58,7 +64,7 @@ def find_generators(*owners: Any) -> list[Any]:
     ]
 
 
-def _referents(owner: Any) -> list[Any]:
+def _referents(owner: Any, of_function: Callable[[FunctionType], Iterable[Any]]) -> list[Any]:
     """Return the objects that `owner` refers to and that may be or hold a generator."""
     if isinstance(owner, (*GENERATORS, type, ModuleType, torch.Tensor, np.ndarray, str, int, float)):
         return []
@@ -69,8 +75,7 @@ def _referents(owner: Any) -> list[Any]:
     if isinstance(owner, MethodType):
         return [owner.__self__, owner.__func__]
     if isinstance(owner, FunctionType):
-        referenced = [*owner.__globals__.values(), *(owner.__defaults__ or ())]
-        return [value for value in referenced if issubclass(type(value), GENERATORS)]
+        return [value for value in of_function(owner) if issubclass(type(value), GENERATORS)]
     return [*getattr(owner, "__dict__", {}).values(), *(getattr(type(owner), name, None) for name in METHODS)]
 
 
@@ -207,8 +212,8 @@ class PrivateRandomness:
 class IterationState:
     """What a sampler or a stream carries from one pass to the next: its generators and its integer attributes."""
 
-    def __init__(self, *owners: Any) -> None:
-        self._generators = find_generators(*owners)
+    def __init__(self, *owners: Any, generators: list[Any]) -> None:
+        self._generators = generators
         self._attributes = [getattr(owner, "__dict__", {}) for owner in owners]
         self._counters = [
             {name: value for name, value in attributes.items() if type(value) is int} for attributes in self._attributes

@@ -21,7 +21,6 @@ from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.randomness import (
     IterationState,
     PrivateRandomness,
-    find_generators,
     preserving_generators,
     reseed,
     seed_of,
@@ -56,7 +55,7 @@ class StreamedBatches(Batches):
         super().__init__(samples, loading)
         self._group, self._lockstep = group, lockstep
         self._log: Callable[..., None] = logger.info if notes else logger.debug
-        self._iteration_state = IterationState(samples.dataset)
+        self._iteration_state = IterationState(samples.dataset, generators=samples.find_generators(samples.dataset))
         self._initial_state = self._iteration_state.get()
         self._epoch_start_states = [self._initial_state]
         """The generators and counters that reproduce this epoch from its start: each rank's if sharded."""
@@ -64,7 +63,7 @@ class StreamedBatches(Batches):
         """Whether the stream's generators and counters may have moved on from those."""
         self._bookmarks: list[dict[str, Any] | None] = []
         """Where to resume within this epoch: each rank's if sharded. Without one, the epoch is read up to the step."""
-        self._collator_generators = find_generators(samples.collate)
+        self._collator_generators = samples.find_generators(samples.collate)
         # The order of a stream depends on the number of workers above 1, so only the task may choose more.
         self.workers = samples.workers if samples.workers > 1 else min(1, loading.workers)
         if loading.workers != self.workers:

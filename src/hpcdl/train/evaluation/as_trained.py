@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from hpcdl.train.checkpoint.data_checksums import RELOADS, first_samples_checksum
+from hpcdl.train.checkpoint.data_checksums import RELOADS, checksum_like
 from hpcdl.train.checkpoint.description import changed_options, format_argument
 from hpcdl.train.config.fields import flag
 from hpcdl.train.data import make_batches
@@ -56,11 +56,9 @@ def _has_same_samples(record: TrainingRecord, task: Task, config: TrainConfig, g
     verdict = None
     if record.first_samples and not train.is_stream:
         recorded_name = next(iter(record.first_samples))
-        sizes = [*map(int, recorded_name.split()[2].split("+"))]  # as in "the first 4+4 training samples"
         training = replace(config, seed=record.seed or 0)
         with closing(make_batches(task, training, group.rank, group.size, group=group)) as batches:
-            probes = batches.load_probes([[size] for size in sizes]) if sum(sizes) <= len(train) else batches.probes
-            ((name, checksum),) = first_samples_checksum(task, batches, probes).items()
+            ((name, checksum),) = checksum_like(recorded_name, task, batches).items()
             if name == recorded_name and checksum == record.first_samples[name]:
                 verdict = True
             elif name == recorded_name and all(batches.is_repeatable() for _ in range(RELOADS)):

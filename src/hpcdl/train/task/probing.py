@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import torch
 from torch import Tensor, nn
 
-from hpcdl.torch.private import copy_on_write
 from hpcdl.torch.random_states import keeping_random_states
 from hpcdl.train.data.randomness import find_generators, preserving_generators
 
@@ -23,6 +22,8 @@ if TYPE_CHECKING:
 
 PERTURBATION = 0.3
 """The noise on a layer's output for inputs of size 1. More would make deep models amplify their rounding errors."""
+COPIED_BYTES = 256 << 20
+"""How much more of a model's frozen parameters than of its trainable ones is copied."""
 
 
 class ProbeError(ValueError):
@@ -30,15 +31,18 @@ class ProbeError(ValueError):
 
 
 def copy_of(model: nn.Module) -> nn.Module:
-    """Return a model that shares nothing with this one. Raise ProbeError if it cannot be copied."""
+    """Return a model that shares only `shared_parameters` with this one. Raise ProbeError if it cannot be copied."""
+    shared = shared_parameters(model).values()
     try:
-        memo = _tensor_copies(model)
+        memo = _tensor_copies(model) | {id(parameter): _alias(parameter) for parameter in shared}
         duplicate = deepcopy(model, memo)
     except Exception as error:
         raise ProbeError(f"copy.deepcopy fails on the model ({type(error).__name__}: {error})") from error
-    if {*model.modules(), *model.parameters()} & {*duplicate.modules(), *duplicate.parameters()}:
+    if {*model.modules(), *model.parameters()} & {*duplicate.modules(), *duplicate.parameters()} - {*shared}:
         raise ProbeError("copy.deepcopy of the model returns some of its own modules or parameters")
     for module in duplicate.modules():
+        if shared:  # an override may merge an adapter into them, as loralib's does
+            vars(module).update(train=partial(nn.Module.train, module), eval=partial(nn.Module.eval, module))
         for functions in (vars(module), module._forward_hooks, module._forward_pre_hooks):
             for key, function in [*functions.items()]:
                 if isinstance(function, FunctionType) and function.__closure__:
@@ -46,8 +50,32 @@ def copy_of(model: nn.Module) -> nn.Module:
     return duplicate
 
 
+def shared_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return by name the largest frozen parameters, such as an adapter's base, for whose copy a GPU may have no room.
+
+    The others are copied, since `forward` may write to them, as to a teacher that is a moving average.
+    """
+    embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)]
+    renormalised = {module.weight for module in embeddings if module.max_norm}
+    parameters = {name: each for name, each in model.named_parameters() if not nn.parameter.is_lazy(each)}
+    sizes = {name: each.numel() * each.element_size() for name, each in parameters.items()}
+    frozen = [name for name, each in parameters.items() if not each.requires_grad and each not in renormalised]
+    room = COPIED_BYTES + sum(sizes[name] for name, each in parameters.items() if each.requires_grad)
+    shared = {}
+    for name in sorted(frozen, key=sizes.__getitem__):
+        room -= sizes[name]
+        if room < 0:
+            shared[name] = parameters[name]
+    return shared
+
+
+def _alias(parameter: nn.Parameter) -> nn.Parameter:
+    """Return a frozen parameter on the same memory. Only its own library could make one of a quantised type."""
+    return nn.Parameter(parameter.detach(), requires_grad=False) if type(parameter) is nn.Parameter else parameter
+
+
 def _tensor_copies(model: nn.Module) -> dict[int, Any]:
-    """Return the copies that `deepcopy` cannot make, or that need no memory, by the id of their originals."""
+    """Return the copies that `deepcopy` cannot make, by the id of their originals."""
     copies: dict[int, Any] = {}
     for module in model.modules():
         for tensor in (*vars(module).values(), *module.buffers(recurse=False), *module.parameters(recurse=False)):
@@ -58,10 +86,6 @@ def _tensor_copies(model: nn.Module) -> dict[int, Any]:
                 copies[id(tensor)] = kind(False, tensor.device, tensor.dtype)
             elif not tensor.is_leaf:  # such as the weight of torch's first weight_norm
                 copies[id(tensor)] = tensor.detach().clone()
-            elif type(tensor) is nn.Parameter and not tensor.requires_grad:  # an adapter's base may fill the GPU
-                values = copy_on_write(tensor.detach())
-                if values is not None:
-                    copies[id(tensor)] = nn.Parameter(values, requires_grad=False)
     return copies
 
 
@@ -99,6 +123,15 @@ class Access(NamedTuple):
     """Returns those of the copy's parameters that this rank can perturb."""
     anywhere: Callable[[bool], bool] = bool
     """Returns whether a condition holds on any of the ranks that must run the same passes."""
+
+
+def without_copy(error: ProbeError) -> Access:
+    """Return the access to a model that could not be copied."""
+
+    def fail(model: nn.Module) -> NoReturn:
+        raise error
+
+    return Access(copied=fail)
 
 
 def free(duplicate: nn.Module) -> None:

@@ -55,7 +55,7 @@ from hpcdl.train.sums.algorithm import algorithm_of
 from hpcdl.train.sums.rules import independence
 from hpcdl.train.task.checks import check_batch_norm
 from hpcdl.train.task.loss import Loss, cross_entropy
-from hpcdl.train.task.probing import Access, copy_of, free, probing
+from hpcdl.train.task.probing import Access, ProbeError, copy_of, free, probing, without_copy
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
@@ -169,12 +169,16 @@ class PipelineLayout(Layout):
             access = Access(copied=nullcontext, parameters=lambda _: self.pipeline.stage.parameters())
             return self.strategy.check_loss(full_model, access, self._replicas)
 
-        with self._on_copies(), probing(self.strategy.task) as task:
-            with raise_on_all_ranks(self.comm, ValueError):
-                self._on_last_stage(partial(self._try_loss, task))
-                if not self.pipeline.last:
-                    self._try_loss(task, None)
-            loss_on_last_stage = self._on_last_stage(checked_loss)
+        loss_on_last_stage: Loss | None
+        try:
+            with self._on_copies(), probing(self.strategy.task) as task:
+                with raise_on_all_ranks(self.comm, ValueError):
+                    self._on_last_stage(partial(self._try_loss, task))
+                    if not self.pipeline.last:
+                        self._try_loss(task, None)
+                loss_on_last_stage = self._on_last_stage(checked_loss)
+        except ProbeError as error:
+            loss_on_last_stage = self.strategy.check_loss(self.model, without_copy(error), self._replicas)
         # The loss may need larger micro-batches, and all stages must use the same size.
         batches.min_samples, size = watched(self.comm).bcast(
             (batches.min_samples, batches.loading.micro_batch), self._last_stage_rank
@@ -189,12 +193,13 @@ class PipelineLayout(Layout):
     def _on_copies(self) -> Iterator[None]:
         """Inside, the pipeline runs a copy of each stage (a collective call)."""
         stage = self.pipeline.stage
-        with raise_on_all_ranks(self.comm):
-            self.pipeline.stage = cast("Any", copy_of(stage))
+        with raise_on_all_ranks(self.comm, ProbeError):
+            duplicate = copy_of(stage)
+        self.pipeline.stage = cast("Any", duplicate)
         try:
             yield
         finally:
-            free(self.pipeline.stage)
+            free(duplicate)
             self.pipeline.stage = stage
 
     def _try_loss(self, task: Task, full_model: nn.Module | None) -> None:

@@ -58,7 +58,7 @@ from hpcdl.train.strategies.base import BeforeBackward, MakeModel
 from hpcdl.train.sums.compressed import ONE_NODE_NOTE
 from hpcdl.train.task.batch_norm import require_same_backward
 from hpcdl.train.task.loss import Loss
-from hpcdl.train.task.probing import Access, ProbeError, copy_of, probing
+from hpcdl.train.task.probing import Access, ProbeError, copy_of, probing, shared_parameters, without_copy
 from hpcdl.utils.logs import logger
 
 
@@ -96,12 +96,16 @@ class ShardedModelLayout(ShardedLayout):
         return_freed_memory()
         self.model = self.strategy.model = build_outside_memory(lambda: make_model(place=False), self.comm)
         mesh = group_mesh(self._group, device.type)
+        shared = [*shared_parameters(self.model)]
+        duplicate = None
         try:  # now, as torch cannot copy a sharded model
             duplicate = build_outside_memory(partial(copy_of, self.model), self.comm)
-            self._copy = ShardedModel(duplicate, mesh, device, self.comm)
         except ProbeError as error:
             self._copy = error
         self.sharded = ShardedModel(self.model, mesh, device, self.comm)
+        if duplicate is not None:
+            shards = {name: self.model.get_parameter(name) for name in shared}
+            self._copy = ShardedModel(duplicate, mesh, device, self.comm, shards)
         release_freed_memory()
         blocks = len(self.sharded.blocks)
         self.summary = f"model sharded in {blocks} block{'s' * (blocks != 1)}"
@@ -163,17 +167,14 @@ class ShardedModelLayout(ShardedLayout):
 
     def make_loss(self) -> Loss:
         """Check the loss on the sharded copy."""
+        duplicate = self._copy
+        if isinstance(duplicate, ProbeError):
+            return self.strategy.check_loss(self.model, without_copy(duplicate))
         access = Access(
-            copied=lambda _: nullcontext(self._checked().model),
+            copied=lambda _: nullcontext(duplicate.model),
             anywhere=lambda holds: any(self.strategy.group.gather(holds)),
         )
-        check = partial(self.strategy.check_loss, self.model, access)
-        return check() if isinstance(self._copy, ProbeError) else self._copy.run(check)
-
-    def _checked(self) -> ShardedModel:
-        if isinstance(self._copy, ProbeError):
-            raise self._copy
-        return self._copy
+        return duplicate.run(partial(self.strategy.check_loss, self.model, access))
 
     def end_checks(self) -> None:
         """Drop the copy."""
@@ -218,8 +219,10 @@ class ShardedModelLayout(ShardedLayout):
 
     def try_evaluation(self, batches: int) -> dict[str, float]:
         """Evaluate the copy on the first batches."""
+        if isinstance(self._copy, ProbeError):
+            raise self._copy
         with probing(self.strategy.host_task) as task:
-            return self._evaluate(self._checked(), trial=batches, task=task)
+            return self._evaluate(self._copy, trial=batches, task=task)
 
     def _evaluate(self, sharded: ShardedModel, **options: Any) -> dict[str, float]:
         if self.strategy.task.test is None:

@@ -30,7 +30,7 @@ from hpcdl.train.layouts.sharded_model.blocks import check_shardable, replicated
 from hpcdl.train.layouts.sharded_model.casts import Casts
 from hpcdl.train.layouts.sharded_model.inputs import WritableInputs
 from hpcdl.train.layouts.sharded_model.prefetch import Prefetch
-from hpcdl.train.layouts.sharded_model.shards import scatter
+from hpcdl.train.layouts.sharded_model.shards import scatter, share_memory
 from hpcdl.train.task.blocks import blocks_of
 
 if TYPE_CHECKING:
@@ -56,9 +56,17 @@ class ShardedModel:
     """Shards a model in place, with rank 0's values. The constructor and all methods are collective calls.
 
     Each block is gathered for its own forward and backward pass, and all other parameters for the whole of `run`.
+    `shards` are frozen parameters of another sharded model, by name, whose memory this one is to use.
     """
 
-    def __init__(self, model: nn.Module, mesh: DeviceMesh, device: Device, comm: MPI.Intracomm) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        mesh: DeviceMesh,
+        device: Device,
+        comm: MPI.Intracomm,
+        shards: Mapping[str, Tensor] | None = None,
+    ) -> None:
         with raise_on_all_ranks(comm, ValueError):
             check_shardable(model)
         signatures = {
@@ -74,9 +82,9 @@ class ShardedModel:
         self._units: dict[Any, list[Tensor]] = {}
         """The modules under `fully_shard`, each with its sharded parameters."""
         self._take_gradient: Callable[[str, Tensor], None] | None = None
-        self._shard(mesh, device)
+        self._shard(mesh, device, shards or {})
 
-    def _shard(self, mesh: DeviceMesh, device: Device) -> None:
+    def _shard(self, mesh: DeviceMesh, device: Device, shards: Mapping[str, Tensor]) -> None:
         """Apply `fully_shard` to each block and then to the root, and scatter rank 0's values."""
         model, comm, replicated = self.model, self.comm, {*self.replicated}
         for parameter in model.parameters():
@@ -104,7 +112,10 @@ class ShardedModel:
                 module.set_reduce_scatter_unused_params(True, recurse=False)
             module.register_forward_pre_hook(partial(self._hook_gathered_parameters, [*full_tensors]))
             for name, full_tensor in full_tensors.items():
-                scatter(full_tensor, model.get_parameter(name), wire)
+                if name in shards:
+                    share_memory(model.get_parameter(name), shards[name])
+                else:
+                    scatter(full_tensor, model.get_parameter(name), wire)
             self._units[module] = [model.get_parameter(name) for name in full_tensors]
         wire.Free()
 
