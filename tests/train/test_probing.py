@@ -173,7 +173,7 @@ def test_shared_parameters_change_neither_the_verdict_nor_the_training(comm, mon
 @pytest.mark.thorough
 def test_a_sharded_copy_shares_large_frozen_shards(comm, monkeypatch):
     def loss(model, batch):
-        first_shards.setdefault(model, model[0].weight.to_local().data_ptr())
+        first_shards.setdefault(model, model[1].weight.to_local().data_ptr())
         return usual_loss(model, batch)
 
     first_shards = {}
@@ -277,7 +277,7 @@ def test_a_head_of_zeros_hides_nothing_in_a_divided_model(comm, layout):
         fit(task_of(zero_head, masked), config(**LAYOUTS[layout]), comm)
 
 
-@pytest.mark.parametrize("layout", ["sharded model", "stages"])
+@pytest.mark.parametrize("layout", ["sharded model", "replicas of a stage"])
 @pytest.mark.thorough
 def test_a_divided_model_that_cannot_be_copied_is_refused_unless_it_is_allowed(comm, layout):
     def make():
@@ -403,7 +403,7 @@ def test_a_resume_on_other_ranks_compares_a_collators_first_samples(comm, folder
             return X[index] + shift, Y[index]
 
     def resume(epochs, comm):
-        task = task_of(data=DataLoader(Shifted(), 8, collate_fn=lambda rows: default_collate(rows)))
+        task = task_of(data=DataLoader(Shifted(), 8, shuffle=True, collate_fn=lambda rows: default_collate(rows)))
         return fit(task, config(epochs=epochs, checkpoint=folder, resume=True), comm)
 
     shift = 0
