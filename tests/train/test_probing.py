@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import nullcontext
+from functools import partial
 
 import numpy as np
 import pytest
@@ -109,6 +110,16 @@ def test_a_model_and_a_loss_with_state_get_the_plain_loops_bits(test, comm):
         return task_of(lambda: network(Remembering), Annealed(), test=test)
 
     assert_same_model(fit(task(), config(), MPI.COMM_SELF).model, plain_loop(task()), 0)
+
+
+def test_a_forward_that_wraps_the_original_is_checked_on_the_copy(comm):
+    def make():
+        model = network()
+        forward = model.forward
+        model.forward = lambda x: forward(2 * x)
+        return model
+
+    assert_same_model(fit(task_of(make), config(), comm).model, plain_loop(task_of(make)))
 
 
 def test_a_copy_may_write_to_its_frozen_parameters(comm):
@@ -299,6 +310,26 @@ def test_cross_entropies_with_one_divisor_count_as_one(comm, make):
 
     task = task_of(make, loss)
     assert_same_model(fit(task, config(), comm).model, plain_loop(task))
+
+
+def test_an_error_of_the_loss_is_reported_before_the_option_that_skips_the_check(comm):
+    with pytest.raises(ConfigError, match=r"(?s)^correct the error .* no attribute 'scores'.*--allow loss"):
+        fit(task_of(loss=lambda model, batch: model(batch[0]).scores), config(), comm)
+
+
+@pytest.mark.thorough
+def test_a_measure_that_is_no_mean_is_refused_whatever_the_first_weights_predict(comm):
+    def measure(model, batch):
+        found, true = model(batch[0]).argmax(1) == 0, batch[1] == 0
+        return {"f1": 2 * (found & true).sum() / (found.sum() + true.sum()).clamp(min=1)}
+
+    def make(seed):
+        torch.manual_seed(seed)
+        return nn.Linear(4, 3).double()
+
+    for seed in range(12):
+        with pytest.raises(ConfigError, match="'f1' of measure"):
+            Run(task_of(partial(make, seed), test=(X, Y), measure=measure), config(), comm).check()
 
 
 def test_a_padding_collator_is_named(comm):

@@ -71,7 +71,8 @@ def measure_problem(
                 repeated = [name for name in names if names.count(name) >= min(2, len(probes(0)))]
                 if access.anywhere(bool(repeated)):
                     return next((NO_MEAN.format(name) for name in repeated), None)
-                perturb(head, len(head) * number, HEAD_NOISE)
+                # Each noise is also tried with the other sign, as one may make all predictions wrong.
+                perturb(head, len(head) * (number // 2), -2 * HEAD_NOISE if number % 2 else HEAD_NOISE)
     except Exception as error:  # the trial of the evaluation reports a real fault
         logger.debug("measure() could not be checked on small batches: %s", error)
     return None

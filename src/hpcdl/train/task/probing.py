@@ -93,8 +93,11 @@ def _bound_to_copies(function: FunctionType, copies: dict[int, Any]) -> Function
     """Return a hook that writes to the copy. `deepcopy` leaves one such as `lambda *_: self.save()` on the original."""
     cells = []
     for cell in function.__closure__ or ():
-        is_copied = cell != CellType() and id(cell.cell_contents) in copies
-        cells.append(CellType(copies[id(cell.cell_contents)]) if is_copied else cell)
+        value = None if cell == CellType() else cell.cell_contents
+        if isinstance(value, MethodType) and id(value.__self__) in copies:  # such as the `forward` that it wraps
+            cells.append(CellType(MethodType(value.__func__, copies[id(value.__self__)])))
+        else:
+            cells.append(CellType(copies[id(value)]) if id(value) in copies else cell)
     bound = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, tuple(cells))
     bound.__kwdefaults__ = function.__kwdefaults__
     return bound
