@@ -42,7 +42,8 @@ def scatter(full_tensor: Tensor | None, sharded: Tensor, wire: MPI.Intracomm) ->
 def share_memory(frozen: Tensor, other: Tensor) -> None:
     """Replace a frozen parameter's shard by an equal parameter's, before the model's first forward pass."""
     local(frozen).untyped_storage().resize_(0)  # `fully_shard` holds on to it until then
-    torch.utils.swap_tensors(frozen, nn.Parameter(other.detach(), requires_grad=False))
+    shard = nn.Parameter(other.detach(), requires_grad=False)
+    torch.utils.swap_tensors(frozen, shard)  # type: ignore[no-untyped-call]
 
 
 def gather_state(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None) -> Iterator[tuple[str, Any]]:
