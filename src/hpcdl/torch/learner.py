@@ -113,7 +113,8 @@ class Learner:
         return [loss if loss.is_cpu else self._download_of(loss).result() for loss in reversed(losses)][::-1]
 
     def _download_of(self, loss: Tensor) -> Download:
-        return self._downloads.pop(loss, None) or Download(loss)  # a strategy's own `backward` may return another
+        # A strategy's own `backward` may return another loss.
+        return self._downloads.pop(loss, None) or Download(loss)  # type: ignore[no-untyped-call]
 
     def zero_grad(self) -> None:
         """Drop the gradients of the last step."""

@@ -89,7 +89,7 @@ def split(parent: Any, ranks: Sequence[int], name: str, timeout_s: float, pg_opt
     """Create a group of these ranks of `parent`, in their order. Only its members call this."""
     algorithm = _checked(options() if pg_options is None else pg_options).algorithm
     members = [dist.get_global_rank(parent, rank) for rank in ranks]
-    store = dist.PrefixStore(f"{name}/", parent.get_group_store())
+    store = dist.PrefixStore(f"{name}/", parent.get_group_store())  # type: ignore[attr-defined]
     wait_for_members(store, name, ranks.index(parent.rank()), members, timeout_s)
     comm = _open_communicator(name, members, max(timeout_s, LEAST_OPENING_S))
     return ProcessGroupHpcdl(comm, algorithm, timeout_s, store)
