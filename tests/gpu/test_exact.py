@@ -108,7 +108,7 @@ def test_the_default_device_may_be_a_gpu(comm, gpu, way):
 def test_a_sum_on_a_gpu_is_refused_by_name(comm, gpu, stream):
     model = Elementwise(gpu)
     model.register_forward_hook(lambda module, *_: module.constant.add_(3).sum() * module.unused.sum())
-    with pytest.raises(hpcdl.HpcdlError, match=r"^constant is a sum"):
+    with pytest.raises(hpcdl.HpcdlError, match=r"^constant is changed in forward"):
         [model(x).backward() for x in ExactGradients(model, comm).parts(torch.ones(2, 5000, device=gpu))]
 
 
