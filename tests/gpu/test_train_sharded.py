@@ -12,7 +12,9 @@ from oracle import assert_same_model, generate, plain_loop  # noqa: E402
 from pretended import on_nodes  # noqa: E402
 from shard_tasks import Stop, loaded, train  # noqa: E402
 
+from hpcdl.train import Task  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
+from hpcdl.train.task import probing  # noqa: E402
 
 pytestmark = pytest.mark.thorough
 
@@ -48,3 +50,18 @@ def test_a_run_that_resumes_on_gpus_ends_with_the_cpus_model(comm, folder, gpu, 
     result = train(case.task(), comm, SyncConfig(shard=shard), **options)
     assert all(each.device == gpu for each in result.model.parameters())
     assert_same_model(loaded(case.model(), folder), expected, 1e-4)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("shard", [None, "model"])
+def test_the_checks_share_frozen_parameters_on_a_gpu(comm, folder, gpu, world, monkeypatch, shard):
+    def make():
+        torch.manual_seed(0)
+        return torch.nn.Sequential(torch.nn.Linear(4, 41).requires_grad_(False), torch.nn.Linear(41, 2))
+
+    monkeypatch.setattr(probing, "COPIED_BYTES", 0)
+    x = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
+    task = Task("frozen", make, (x, (x[:, 0] > 0).long()))
+    expected = train(task, comm, SyncConfig(), batch_size=8, device="cpu").model
+    train(task, comm, SyncConfig(shard=shard), batch_size=8, device=str(gpu), output=folder)
+    assert_same_model(loaded(make(), folder), expected, 1e-4)
