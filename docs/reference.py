@@ -113,7 +113,7 @@ renew it before a resume. These are secret:
 - An option or a dict's key with a word such as `key`, `token`, `password`, `secret`, `auth` or `pat` in its name, and a
   text with a setting of such a name, as in `Server=host;Pwd=PASSWORD` or `?token=TOKEN`. A whole number is secret only
   if the word is the last, so `key_size` is not. The rule errs towards hiding: `hpcdl evaluate` asks for `pad_token`
-  again unless its default is empty, and a resume does not notice a new one. Rename such an option.
+  again if it has a default, and a resume does not notice a new one. Rename such an option.
 - The password in a URL, as in `postgres://me:PASSWORD@host`, and a token such as `hf_...`, `ghp_...` or `Bearer TOKEN`.
 
 What your own code prints or saves is not filtered. Other users of a node can read a command line, so prefer `--config`
