@@ -18,7 +18,7 @@ def seen_in_an_epoch(comm, loader):
     seen = []
 
     def loss(model, batch):
-        seen.extend(batch.flatten().int().tolist() if model.training else ())
+        seen.extend(batch.flatten().int().tolist() if torch.is_grad_enabled() else ())
         return model(batch).square().mean()
 
     task = Task("loader", lambda: torch.nn.Linear(1, 1), loader, loss=loss)
