@@ -135,7 +135,8 @@ class _HostStatistics:
 
     def gradients(self, dy: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         participant, mean, inverse_deviation = self._participant, self.mean, self._inverse_deviation
-        dy, x = _as_type(dy, weight.dtype), _as_type(x, weight.dtype)
+        dy = _as_type(dy, weight.dtype)
+        x = _as_type(x, weight.dtype)
         has_values = participant.counts and x.numel() > 0
         if has_values:  # as if the statistics were constants
             dx, dweight, dbias = torch.ops.aten.native_batch_norm_backward.default(
@@ -183,7 +184,8 @@ def _differentiable_gradients(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """As `statistics.gradients`, by operations that autograd can follow, for a second derivative."""
     # The input's gradient is a difference of two terms, which may cancel beyond the digits of a 16-bit type.
-    dy, x = _as_type(dy, weight.dtype), _as_type(x, weight.dtype)
+    dy = _as_type(dy, weight.dtype)
+    x = _as_type(x, weight.dtype)
     dimensions = [0, *range(2, x.dim())]
 
     def local_sum(values: Tensor) -> Tensor:
