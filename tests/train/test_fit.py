@@ -168,7 +168,7 @@ def test_ranks_draw_different_random_numbers_also_after_a_resume_on_more(comm, f
     drawn = []
 
     def loss(model, batch):
-        if model.training:
+        if torch.is_grad_enabled():
             drawn.append((torch.rand(()).item(), np.random.rand(), random.random()))
         return model(batch[0]).square().mean()
 
