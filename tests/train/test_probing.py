@@ -182,7 +182,7 @@ def test_shared_parameters_change_neither_the_verdict_nor_the_training(comm, mon
 
 
 @pytest.mark.thorough
-def test_a_sharded_copy_shares_large_frozen_shards(comm, monkeypatch):
+def test_a_sharded_copy_shares_large_frozen_shards_and_frees_the_others(comm, monkeypatch):
     def loss(model, batch):
         first_shards.setdefault(model, model[1].weight.to_local().data_ptr())
         return usual_loss(model, batch)
@@ -190,8 +190,9 @@ def test_a_sharded_copy_shares_large_frozen_shards(comm, monkeypatch):
     first_shards = {}
     monkeypatch.setattr(probing, "COPIED_BYTES", 0)
     fit(task_of(with_base, loss), config(**LAYOUTS["sharded model"]), comm)
-    of_copy, of_model = first_shards.values()
-    assert of_copy == of_model
+    duplicate, model = first_shards
+    assert first_shards[duplicate] == first_shards[model]
+    assert not duplicate[2].weight.to_local().untyped_storage().nbytes()
 
 
 @pytest.mark.ranks(3)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -178,8 +177,9 @@ class ShardedModelLayout(ShardedLayout):
 
     def end_checks(self) -> None:
         """Drop the copy."""
+        if not isinstance(self._copy, ProbeError):
+            self._copy.free()
         self._copy = ProbeError("the checks are over")
-        gc.collect()  # its hooks form cycles
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Return the optimiser. Raise ValueError if it cannot step on shards."""

@@ -30,7 +30,7 @@ from hpcdl.train.layouts.sharded_model.blocks import check_shardable, replicated
 from hpcdl.train.layouts.sharded_model.casts import Casts
 from hpcdl.train.layouts.sharded_model.inputs import WritableInputs
 from hpcdl.train.layouts.sharded_model.prefetch import Prefetch
-from hpcdl.train.layouts.sharded_model.shards import scatter, share_memory
+from hpcdl.train.layouts.sharded_model.shards import local, scatter, share_memory
 from hpcdl.train.task.blocks import blocks_of
 
 if TYPE_CHECKING:
@@ -82,6 +82,7 @@ class ShardedModel:
         self._units: dict[Any, list[Tensor]] = {}
         """The modules under `fully_shard`, each with its sharded parameters."""
         self._take_gradient: Callable[[str, Tensor], None] | None = None
+        self._shared_names = {*(shards or ())}
         self._shard(mesh, device, shards or {})
 
     def _shard(self, mesh: DeviceMesh, device: Device, shards: Mapping[str, Tensor]) -> None:
@@ -118,6 +119,12 @@ class ShardedModel:
                     scatter(full_tensor, model.get_parameter(name), wire)
             self._units[module] = [model.get_parameter(name) for name in full_tensors]
         wire.Free()
+
+    def free(self) -> None:
+        """Give back the memory of its own shards, which the garbage collector does not do after a forward pass."""
+        for name, parameter in self.model.named_parameters():
+            if isinstance(parameter, DTensor) and name not in self._shared_names:
+                local(parameter).untyped_storage().resize_(0)
 
     def prefetch(self) -> None:
         """Gather each block while the one before it computes, in the forward and the backward pass."""
