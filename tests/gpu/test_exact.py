@@ -24,6 +24,7 @@ class Elementwise(nn.Module):
         self.weights = nn.ParameterList(torch.ones(length, device=device) for length in (0, 7, 5000, 5000))
         self.weights[1].data = self.weights[1].data.bfloat16()
         self.unused = nn.Parameter(torch.ones(2, device=device))
+        self.exact_state = {"running_mean": "mean"}
         self.register_buffer("running_mean", torch.zeros(5, device=device))
         self.register_buffer("constant", torch.arange(3, device=device))
         self.branch = branch
@@ -107,7 +108,7 @@ def test_the_default_device_may_be_a_gpu(comm, gpu, way):
 def test_a_sum_on_a_gpu_is_refused_by_name(comm, gpu, stream):
     model = Elementwise(gpu)
     model.register_forward_hook(lambda module, *_: module.constant.add_(3).sum() * module.unused.sum())
-    with pytest.raises(hpcdl.HpcdlError, match=r"^constant is a sum"):
+    with pytest.raises(hpcdl.HpcdlError, match=r"^constant is changed in forward"):
         [model(x).backward() for x in ExactGradients(model, comm).parts(torch.ones(2, 5000, device=gpu))]
 
 

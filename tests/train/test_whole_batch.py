@@ -60,6 +60,8 @@ def test_a_task_with_batch_norm_is_the_plain_loop(comm, folder, seed):
 
 
 class Activated(nn.BatchNorm1d):
+    keeps_samples_apart = True
+
     def forward(self, x):
         return super().forward(x).relu()
 
@@ -147,7 +149,7 @@ def test_ranks_that_run_other_layers_are_all_told_of_the_option(comm, way, other
         def forward(self, x):
             return self.second(x) if comm.rank and self.training else self.first(x)
 
-    with pytest.raises(hpcdl.MismatchError, match="--allow batch-norm"):
+    with pytest.raises(hpcdl.MismatchError, match=r"^Turn off LayerDrop .* --allow batch-norm"):
         model_of(comm, lambda: network(Either), **WAYS[way])
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Any, NamedTuple
@@ -71,11 +71,15 @@ class SamplerOrder:
         if isinstance(sampler, Iterator) and not isinstance(sampler, Sampler | Sized):
             raise TypeError(f"the sampler, a {self.name}, can be read only once: pass a list or a Sampler")
         self._sampler, self._dataset, self._generator = sampler, dataset, generator
-        self._generators = find_generators(*_with_inner(sampler), generator)
-        self.initial = {"generators": self._generator_states()}
-        """The sampler's state before the first epoch."""
         self._counters: list[dict[str, int]] = [{}, {}]
         """The first values of the integer attributes that `draw` has changed, such as a sampler's count of epochs."""
+        self.adopt_generators(find_generators)
+
+    def adopt_generators(self, find: Callable[..., list[Any]]) -> None:
+        """Begin a run from the present states of the generators that `find` returns for the sampler."""
+        self._generators = find(*_with_inner(self._sampler), self._generator)
+        self.initial = {"generators": self._generator_states()}
+        """The sampler's state before the first epoch."""
         self.restart(self.initial)
 
     def restart(self, initial: dict[str, Any]) -> None:
@@ -84,7 +88,7 @@ class SamplerOrder:
             getattr(sampler, "__dict__", {}).update(counters)
             counters.clear()
         self.initial = initial
-        self._first_copy = self._copy(self._sampler).sampler
+        self._first_copy = self._copy(self._sampler)
         self._previewed: _Drawn | None = None
         self._drawn: _Drawn | None = None
 
@@ -98,7 +102,7 @@ class SamplerOrder:
                 self._set_generators(last.generators)
             else:
                 first = 0
-                sampler = self._copy(self._first_copy).sampler
+                sampler = self._copy(self._first_copy)
                 self._set_generators(self.initial["generators"])
             for number in range(first, epoch + 1):
                 order = self._run(sampler, seed, number)
@@ -117,17 +121,6 @@ class SamplerOrder:
                 order = self._run(self._sampler, seed, number)
             self._drawn = _Drawn(seed, number, order, self._sampler, states)
         return self._drawn.order
-
-    def peek(self, seed: int, epoch: int) -> Epoch | None:
-        """Return what `draw` would, for the current epoch or the next; None if that may change the sampler."""
-        duplicate = self._copy(self._sampler)
-        if duplicate.shares_state:
-            return None
-        if self._drawn and self._drawn.epoch == epoch:
-            return self._drawn.order
-        with preserving_generators(self._generators):
-            self._set_generators(self.generators_before(epoch))
-            return self._run(duplicate.sampler, seed, epoch)
 
     def generators_before(self, epoch: int) -> list[Any]:
         """Return the states of the sampler's generators at the start of the current epoch or the next."""
@@ -151,8 +144,8 @@ class SamplerOrder:
         for generator, state in zip(self._generators, states, strict=False):
             set_state(generator, state)
 
-    def _copy(self, sampler: Any) -> SamplerCopy:
-        return SamplerCopy(_with_inner(sampler), self._dataset)
+    def _copy(self, sampler: Any) -> Any:
+        return SamplerCopy(_with_inner(sampler), self._dataset).sampler
 
     @contextmanager
     def _noting_counters(self) -> Iterator[None]:

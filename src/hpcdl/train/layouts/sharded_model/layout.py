@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -57,6 +57,7 @@ from hpcdl.train.strategies.base import BeforeBackward, MakeModel
 from hpcdl.train.sums.compressed import ONE_NODE_NOTE
 from hpcdl.train.task.batch_norm import require_same_backward
 from hpcdl.train.task.loss import Loss
+from hpcdl.train.task.probing import Access, ProbeError, copy_of, probing, shared_parameters, without_copy
 from hpcdl.utils.logs import logger
 
 
@@ -69,6 +70,8 @@ class ShardedModelLayout(ShardedLayout):
     _quantised: QuantisedReduceScatter | None = None
     _overlap: Overlap | None = None
     _is_compressed = False
+    _copy: ShardedModel | ProbeError
+    """The model on which the checks at the start run, or why there is none."""
 
     def scatter_by(self, algorithm: Any, wire_dtype: str | None, method: Method | None) -> None:
         """Refuse a compression that has no reduce-scatter."""
@@ -91,7 +94,17 @@ class ShardedModelLayout(ShardedLayout):
         self._group = group
         return_freed_memory()
         self.model = self.strategy.model = build_outside_memory(lambda: make_model(place=False), self.comm)
-        self.sharded = ShardedModel(self.model, group_mesh(self._group, device.type), device, self.comm)
+        mesh = group_mesh(self._group, device.type)
+        shared = [*shared_parameters(self.model)]
+        duplicate = None
+        try:  # now, as torch cannot copy a sharded model
+            duplicate = build_outside_memory(partial(copy_of, self.model), self.comm)
+        except ProbeError as error:
+            self._copy = error
+        self.sharded = ShardedModel(self.model, mesh, device, self.comm)
+        if duplicate is not None:
+            shards = {name: self.model.get_parameter(name) for name in shared}
+            self._copy = ShardedModel(duplicate, mesh, device, self.comm, shards)
         release_freed_memory()
         blocks = len(self.sharded.blocks)
         self.summary = f"model sharded in {blocks} block{'s' * (blocks != 1)}"
@@ -152,8 +165,21 @@ class ShardedModelLayout(ShardedLayout):
         return None
 
     def make_loss(self) -> Loss:
-        """Check the loss on the sharded model."""
-        return self.sharded.run(super().make_loss)
+        """Check the loss on the sharded copy."""
+        duplicate = self._copy
+        if isinstance(duplicate, ProbeError):
+            return self.strategy.check_loss(self.model, without_copy(duplicate))
+        access = Access(
+            copied=lambda _: nullcontext(duplicate.model),
+            anywhere=lambda holds: any(self.strategy.group.gather(holds)),
+        )
+        return duplicate.run(partial(self.strategy.check_loss, self.model, access))
+
+    def end_checks(self) -> None:
+        """Drop the copy."""
+        if not isinstance(self._copy, ProbeError):
+            self._copy.free()
+        self._copy = ProbeError("the checks are over")
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Return the optimiser. Raise ValueError if it cannot step on shards."""
@@ -187,12 +213,21 @@ class ShardedModelLayout(ShardedLayout):
             self._overlap.wait()
         return value, count
 
-    def evaluate(self, trial: int | None = None) -> dict[str, float]:
+    def evaluate(self) -> dict[str, float]:
         """Evaluate with the same number of forward passes on every rank."""
+        return self._evaluate(self.sharded, poll=self.strategy.poll)
+
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """Evaluate the copy on the first batches."""
+        if isinstance(self._copy, ProbeError):
+            raise self._copy
+        with probing(self.strategy.host_task) as task:
+            return self._evaluate(self._copy, trial=batches, task=task)
+
+    def _evaluate(self, sharded: ShardedModel, **options: Any) -> dict[str, float]:
         if self.strategy.task.test is None:
             return {}
-        options: dict[str, Any] = {"equal_passes": True, "within": self._evaluation_pass}
-        options |= {"poll": self.strategy.poll} if trial is None else {"trial": trial}
+        options |= {"model": sharded.model, "equal_passes": True, "within": self._evaluation_pass}
 
         def evaluate_or_error() -> dict[str, float] | Interrupted:
             try:
@@ -200,7 +235,7 @@ class ShardedModelLayout(ShardedLayout):
             except Interrupted as error:  # `fully_shard` must finish its forward pass, or the model stays gathered
                 return error
 
-        if isinstance(outcome := self.sharded.run(evaluate_or_error), Interrupted):
+        if isinstance(outcome := sharded.run(evaluate_or_error), Interrupted):
             raise outcome
         return outcome
 
