@@ -39,9 +39,9 @@ WAITS = [Fault(*row) for row in [
      "device.order(stream, device.current_stream())",
      "pass"),
 
-    ("a parameter's sample is downloaded before it is copied",
-     "torch/ddp/status.py", "gpu/test_ddp",
-     "early.copied.wait(stream)",
+    ("a sample or a loss is read before it is downloaded",
+     "torch/download.py", "gpu/test_train",
+     "self._copied.synchronize()",
      "pass"),
 
     # ---- a call's turn
@@ -292,7 +292,15 @@ WAITS = [Fault(*row) for row in [
      "pass  # a step"),
     ("the trainer waits for each micro-batch's loss",
      "torch/learner.py", "gpu/test_train",
-     "return loss.detach()",
-     "return loss.item()"),
+     "self._downloads[value] = Download(value)",
+     "value = value.cpu()"),
+    ("a step does not wait for its batch",
+     "train/ranks/placement.py", "gpu/test_train",
+     "device.order(uploads, stream)",
+     "pass"),
+    ("a batch's memory is reused too early",
+     "train/ranks/placement.py", "gpu/test_train",
+     "device.protect(uploaded, stream)",
+     "pass"),
 ]]
 # fmt: on
