@@ -23,7 +23,7 @@ def route_of(algorithm, routes, variables):
     """The rules of docs/collectives/gpu.md, for a machine with these routes."""
     if NCCL in routes and variables.get("NCCL", "1" if algorithm == "auto" else "0") == "1":
         return NCCL
-    if IPC in routes and variables.get("CUDA_IPC") != "0":
+    if IPC in routes and variables.get("CUDA_IPC") == "1":
         return IPC
     return POINTERS if POINTERS in routes and variables.get("CUDA_AWARE") != "0" else STAGED
 
@@ -36,7 +36,7 @@ def test_cuda_ipc_is_advised_where_it_is_faster_than_nccl():
     assert advice(seconds_by_route({STAGED: 100, NCCL: 20, IPC: 18})) == {"NCCL": "0", "CUDA_IPC": "1"}
 
 
-def test_cuda_ipc_is_turned_off_where_staging_is_faster():
+def test_cuda_ipc_stays_off_where_staging_is_faster():
     assert advice(seconds_by_route({STAGED: 10, IPC: 18})) == {"CUDA_IPC": "0"}
 
 

@@ -59,7 +59,7 @@ def test_bench_checks_and_times_all_on_the_ranks_own_gpu(comm, bench, library, w
     }
     assert header["gpu"].startswith("2 x ") and ("EMULATED" in header["gpu"]) == bool(emulators.cupy)
     assert header["auto"].startswith("by NCCL 2.") == (settings.NCCL is not False)
-    assert header["path"].startswith("by NCCL" if settings.NCCL else "CUDA IPC inside a node; else ")
+    assert header["path"].startswith("by NCCL" if settings.NCCL else "device pointers" if aware else "staged")
     assert all(row["ratio"] for row in rows.values())
     by_mpi = "device pointers" if aware else "staged"
     by_auto = "staged" if settings.NCCL is False else "NCCL"  # the array is short
@@ -105,9 +105,9 @@ def test_the_gpu_is_idle_whenever_the_clock_is_read(bench, gpu, torchdevice, tor
 
 
 def test_the_header_names_ipc_only_where_it_is_used(bench, cupy_library, monkeypatch):
-    for setting in (None, False):
+    for setting in (True, None):
         monkeypatch.setattr(settings, "CUDA_IPC", setting)
-        assert ("CUDA IPC" in bench("cupy", "--algorithms", "ring")[0]["path"]) == (setting is None)
+        assert ("CUDA IPC" in bench("cupy", "--algorithms", "ring")[0]["path"]) == bool(setting)
 
 
 def changed(monkeypatch, **fields):

@@ -1,4 +1,4 @@
-"""The GPUs of a node reach each other by CUDA IPC, unless that is turned off or does not work."""
+"""The GPUs of a node reach each other by CUDA IPC, when asked to and when it works."""
 
 import random
 import sys
@@ -30,9 +30,9 @@ LONG = 100_003
 
 
 @pytest.fixture(autouse=True)
-def _defaults_without_nccl(monkeypatch):
+def _ask_for_ipc_without_nccl(monkeypatch):
     monkeypatch.setattr(settings, "NCCL", False)
-    monkeypatch.setattr(settings, "CUDA_IPC", None)
+    monkeypatch.setattr(settings, "CUDA_IPC", True)
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def test_an_array_that_is_longer_than_the_real_slots(comm, cupy_library, take_ro
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "halving", "binary_blocks"])
-def test_it_is_the_default_for_long_arrays(comm, library, algorithm):
+def test_it_carries_long_arrays_without_scratch(comm, library, algorithm):
     for n, route in ((LONG, "CUDA IPC"), (5, "staged")):
         with hpcdl.plan_allreduce(filled(library, n, comm.rank), comm, algorithm=algorithm) as plan:
             assert np.array_equal(read(plan()), total(n, comm))
@@ -243,7 +243,7 @@ if rank:
 @pytest.mark.thorough
 def test_a_rank_does_not_end_before_it_has_written_what_its_peers_wait_for(cupy, tmp_path):
     (program := tmp_path / "ends.py").write_text(ENDS_AFTER_A_BROADCAST)
-    done = run_ranks(2, str(program), env={"HPCDL_NCCL": "0"}, timeout_s=HANG_S)
+    done = run_ranks(2, str(program), env={"HPCDL_NCCL": "0", "HPCDL_CUDA_IPC": "1"}, timeout_s=HANG_S)
     assert "received [7.]" in done.stdout, done.stderr
 
 

@@ -27,7 +27,7 @@ def taken(monkeypatch):
         return way
 
     monkeypatch.setattr(settings, "NCCL", False)
-    monkeypatch.setattr(settings, "CUDA_IPC", None)
+    monkeypatch.setattr(settings, "CUDA_IPC", True)
     monkeypatch.setattr(shortcut, "find", note)
     return entries
 

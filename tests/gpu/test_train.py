@@ -376,6 +376,7 @@ def test_compare_times_steps_to_the_end_of_their_kernels(train, gpu, torchdevice
 def test_the_header_names_the_route(train, with_nccl, emulators, monkeypatch):
     monkeypatch.setattr("hpcdl.runtime.gpu.nccl.setup.outcomes", {})
     monkeypatch.setattr("hpcdl.settings.CUDA_AWARE", False)
+    monkeypatch.setattr("hpcdl.settings.CUDA_IPC", True)
     for setting, words, said in (
         (None, "", f"by NCCL {nccl.version()}"),
         (None, "--algorithm nccl", f"by NCCL {nccl.version()}"),

@@ -29,7 +29,9 @@ type Launch = Mapping[str, Any]
 def measure(launcher: str, ranks: int, *arguments: str) -> Launch:
     """Run ranks.py under a launcher, and return what it has measured."""
     command = [*shlex.split(launcher), "-n", str(ranks), sys.executable, str(HERE / "ranks.py"), *arguments]
-    output = subprocess.check_output(command, env=os.environ | {"HPCDL_NCCL": "0"}, text=True, timeout=600)
+    output = subprocess.check_output(
+        command, env=os.environ | {"HPCDL_NCCL": "0", "HPCDL_CUDA_IPC": "1"}, text=True, timeout=600
+    )
     return json.loads(next(line for line in output.splitlines() if line.startswith("{")))
 
 

@@ -50,8 +50,8 @@ FORMAT, WITH_IPC, WITH_TOPOLOGY = "hpcdl-tuning-1", "hpcdl-tuning-2", "hpcdl-tun
 
 VERDICTS = {
     "faster": "is faster than messages, so GPU arrays use it",
-    "slower": "is not clearly faster than messages, so it is turned off",
-    "broken": "failed its check or gave a wrong result, so it is turned off",
+    "slower": "is not clearly faster than messages, so it stays off",
+    "broken": "failed its check or gave a wrong result, so it stays off",
 }
 
 MAX_RANKS = 1 << 20

@@ -117,7 +117,7 @@ class Results:
         tried = {entry.route for entry in self.sums if entry.ranks == self.all_ranks}
         unsound = {entry.route for entry, result in self.sums.items() if result.outcome != CORRECT}
         unsound |= {name for outcome, name in self.gaps if outcome == FELL_BACK}
-        sound = [route for route in (NCCL, IPC, POINTERS, STAGED) if route in tried - unsound]
+        sound = [route for route in (NCCL, POINTERS, STAGED, IPC) if route in tried - unsound]
         if not sound:
             return "none will do, as no route gave only right results"
         if sound == [NCCL, IPC]:  # without NCCL, what CUDA IPC does not serve would take an unsound route
@@ -153,7 +153,7 @@ class Results:
         seconds = dict.fromkeys(routes, 0.0)
         for (size, _, check), row in times.items():
             if size == nbytes:
-                default = NCCL if check == "auto" and NCCL in routes else IPC if IPC in routes else by_mpi
+                default = NCCL if check == "auto" and NCCL in routes else by_mpi
                 seconds = {route: total + row[route] for route, total in seconds.items() if row[route] <= row[default]}
         if not seconds:
             return None, f"each route is slower than the defaults for some call of {show_bytes(nbytes)}"

@@ -86,7 +86,7 @@ class Offer:
             nccl_problem = channel.nccl.problem(is_forced=is_forced)
         ipc_problem = self._against_ipc or channel.ipc.problem_on(device)
         is_aware = mpi_reads_devices(device.is_rocm)
-        machine = Machine(channel.size, len(channel.nodes), device.is_rocm, is_aware, nccl_problem, ipc_problem)
+        machine = Machine(channel.size, len(channel.nodes), is_aware, nccl_problem, ipc_problem)
         self.route = choose(self._request, self._settings, machine)
         self._nccl_problem = nccl_problem
 
@@ -125,7 +125,7 @@ class Offer:
 
     def _would_take_ipc(self) -> bool:
         """Return whether this rank's settings allow CUDA IPC for a long call that NCCL does not carry."""
-        machine = Machine(self._channel.size, len(self._channel.nodes), self._device.is_rocm, nccl_problem="none")
+        machine = Machine(self._channel.size, len(self._channel.nodes), nccl_problem="none")
         return choose(Request(self._request.algorithm), self._settings, machine).name == IPC
 
     def beside_host_arrays(self) -> None:

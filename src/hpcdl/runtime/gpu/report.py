@@ -32,7 +32,7 @@ def expected_route(channel: Channel | None, device: Device | None = None, algori
     ipc_problem = slots.problem_on(device or slots.device) if slots else None
     ranks, nodes = (channel.size, len(channel.nodes)) if channel else (2, UNKNOWN)
     problems = _nccl_problem(channel, device, algorithm), ipc_problem
-    machine = Machine(ranks, nodes, is_rocm, mpi_reads_devices(is_rocm), *problems)
+    machine = Machine(ranks, nodes, mpi_reads_devices(is_rocm), *problems)
     return choose(Request(algorithm), settings_of(channel), machine)
 
 

@@ -38,7 +38,6 @@ class Machine(NamedTuple):
 
     ranks: int
     nodes: int
-    is_rocm: bool = False
     is_mpi_gpu_aware: bool = False
     nccl_problem: str | None = None
     ipc_problem: str | None = None
@@ -116,4 +115,4 @@ def _why_not_ipc(request: Request, settings: Settings, machine: Machine) -> str:
         return ""
     if settings.ipc_verdict:
         return f"the tuning table has found CUDA IPC {settings.ipc_verdict}"
-    return "AMD's GPUs take IPC only with HPCDL_CUDA_IPC=1" if machine.is_rocm else ""
+    return "CUDA IPC is taken only with HPCDL_CUDA_IPC=1"
