@@ -114,7 +114,7 @@ class Learner:
 
     def _download_of(self, loss: Tensor) -> Download:
         # A strategy's own `backward` may return another loss.
-        return self._downloads.pop(loss, None) or Download(loss)  # type: ignore[no-untyped-call]
+        return self._downloads.pop(loss, None) or Download(loss)
 
     def zero_grad(self) -> None:
         """Drop the gradients of the last step."""
