@@ -263,7 +263,11 @@ def test_ranks_draw_different_random_numbers(comm, mode):
         drawn.extend([torch.rand(()).item()] * model.training)
         return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
-    run_noisy(mode, comm, noisy(loss=loss), recipe=Recipe(epochs=2))
+    class AfterTheChecks(Callback):
+        def on_setup(self, run):
+            drawn.clear()
+
+    run_noisy(mode, comm, noisy(loss=loss), [AfterTheChecks()], recipe=Recipe(epochs=2))
     every = [number for each in comm.allgather(drawn) for number in each]
     assert len(set(every)) == len(every) > 3
 
