@@ -445,3 +445,14 @@ def test_a_resume_on_other_ranks_compares_a_collators_first_samples(comm, folder
     shift = 1
     with pytest.raises(CheckpointError, match="data has changed"):
         resume(3, comm)
+
+
+@pytest.mark.parametrize("watch", [torch.Tensor.retain_grad, lambda x: x.register_hook(lambda _: None)])
+def test_a_loss_that_watches_the_gradient_of_an_activation_trains_as_in_a_plain_loop(comm, watch):
+    def loss(model, batch):
+        scores = model(batch[0])
+        watch(scores)
+        return cross_entropy(scores, batch[1])
+
+    task = task_of(loss=loss)
+    assert_same_model(fit(task, config(), comm).model, plain_loop(task))

@@ -181,7 +181,9 @@ def test_a_resumed_run_keeps_the_bits_of_its_saved_algorithm(nodes, folder):
         task = Task("tied", Model, train=data, loss=Model.forward)
         for algorithm, steps in ("ring", 2), (None, 9):
             mode, recipe = SyncConfig(overlap=overlap, algorithm=algorithm), Recipe(max_steps=steps, lr=1.0)
-            result = fit(task, TrainConfig(mode=mode, recipe=recipe, checkpoint=folder / overlap, resume=True), nodes)
+            # A sample's target is its neighbour in the batch.
+            config = TrainConfig(mode=mode, recipe=recipe, checkpoint=folder / overlap, resume=True, allow="loss")
+            result = fit(task, config, nodes)
             assert result.status == 0, result.problem
         return result.model.head.weight
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import copy
@@ -253,7 +254,7 @@ def with_gradients_if_needed(function: Callable[[Any, Any], Any], model: Any, da
     try:
         return function(model, shallow_copy(data))
     except RuntimeError as error:
-        if "does not require grad" not in str(error):
+        if not re.search("requires?[ _]grad", str(error)):  # autograd.grad, register_hook and retain_grad
             raise
     with torch.enable_grad():
         return function(model, shallow_copy(data))
