@@ -1,6 +1,7 @@
 """A rank that has finished a test is named, and the ranks that wait for it in hpcdl raise an error."""
 
 import re
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -156,3 +157,14 @@ def test_a_finished_rank_has_no_counts_while_a_call_is_queued(channel, operation
     assert absence.final_counts() == {"key": None}
     operation[record.NUMBER] = channel.last_number = 1
     assert absence.final_counts() == {"key": Final(1, {}, {}, {}, False)}
+
+
+def test_a_rank_has_no_counts_while_one_of_its_threads_lives(channel):
+    may_end = threading.Event()
+    thread = threading.Thread(target=may_end.wait)
+    thread.start()
+    try:
+        assert absence.final_counts() is None
+    finally:
+        may_end.set()
+        thread.join()
