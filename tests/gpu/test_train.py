@@ -255,8 +255,9 @@ def test_a_long_batch_arrives_whole_whatever_is_moved_after_it(gpu, stream, layo
 
 
 def test_a_long_batch_is_copied_beside_the_kernels_before_it(gpu, torchdevice):
-    moved(torch.ones(1 << 15), device_of(gpu))
+    on_gpu = moved(torch.ones(1 << 15), device_of(gpu))
     assert torchdevice.pending(device_of(gpu).stream("batches")) == 1
+    assert on_gpu.sum().item() == 1 << 15  # the kernels after it wait for the copy
 
 
 def test_a_class_takes_a_gpu_as_fit_does_and_with_device_none_the_model_stays_where_it_is(comm, gpu):

@@ -159,7 +159,7 @@ def test_a_finished_rank_has_no_counts_while_a_call_is_queued(channel, operation
     assert absence.final_counts() == {"key": Final(1, {}, {}, {}, False)}
 
 
-def test_a_rank_has_no_counts_while_one_of_its_threads_lives(channel):
+def test_a_rank_has_no_counts_while_one_of_its_threads_lives():
     may_end = threading.Event()
     thread = threading.Thread(target=may_end.wait)
     thread.start()
