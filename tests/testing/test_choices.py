@@ -188,7 +188,7 @@ def test_tests_that_exist_in_every_process(tmp_path, monkeypatch, kind, choice):
 @pytest.mark.parametrize(
     "choice",
     [
-        cell(choice, jobs=jobs, is_in_ci=choice in ("k_other_file", "module_id", "lf_file"))
+        cell(choice, jobs=jobs, is_in_ci=choice in ("k_other_file", "module_id", "lf_file", "conditional_name"))
         for choice, (_, jobs) in SIZED_CHOICES.items()
     ],
 )
@@ -207,10 +207,10 @@ def test_a_file_that_skips_itself_on_one_process(tmp_path, monkeypatch, choice):
 MARK = "pytestmark = pytest.mark.ranks(2)\n"
 IGNORING = "collect_ignore = ['test_it.py'] * (size == 1)"
 HIDDEN = {
-    "imported": {"test_it": f"{MARK}if size > 1:\n    from cases import *", "cases": CLASS.format("")},
+    "imported": {"test_it": f"{MARK}if size > 1:\n    from rank_cases import *", "rank_cases": CLASS.format("")},
     "imported beside an ordinary test": {
-        "test_it": f"{ORDINARY}if size > 1:\n    from cases import TestIt\n    pytest.mark.ranks(2)(TestIt)",
-        "cases": CLASS.format(""),
+        "test_it": f"{ORDINARY}if size > 1:\n    from rank_cases import TestIt\n    pytest.mark.ranks(2)(TestIt)",
+        "rank_cases": CLASS.format(""),
     },
     "ignored": {"test_it": CLASS.format(""), "ignoring": IGNORING},
 }

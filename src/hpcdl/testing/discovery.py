@@ -150,7 +150,10 @@ class Discovery:
             sizes |= {each.size for each in others if each.size and options_allow(self.config, each.size, ["ranks"])}
             if not all(each.size for each in others):
                 marks = ["ranks"] if path in self.module_sizes or path in self.ignored else []
-                sizes |= {size for size in self._unseen_sizes(path) if options_allow(self.config, size, marks)}
+                candidates = self._unseen_sizes(path)
+                if path in self.files_with_missing_names:  # that test may be on the same numbers as its neighbours
+                    candidates |= {size for _, size in functions}
+                sizes |= {size for size in candidates if options_allow(self.config, size, marks)}
             yield from ((path, size) for size in sizes)
 
     def _unseen_sizes(self, path: str) -> set[int]:
