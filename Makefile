@@ -84,7 +84,7 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '  $(TRAIN) task.py' \
 	  '      a model and data of your own; examples/tasks/moons.py is such a file' \
 	  '  make test' \
-	  '      test the library, in about three minutes' \
+	  '      test the library, in four to five minutes' \
 	  '  docs/tutorial/first-training.md' \
 	  '      the tutorial: from your own script to a first job'
 
@@ -109,7 +109,7 @@ check-gpu: $(READY) ## the acceptance run for GPUs: check and time every route a
 
 # Two jobs at once use the time in which ranks wait. Another launcher may have room for only one.
 # A warning is an error, except with a cluster's own Python, whose libraries may have other versions.
-test: $(READY) ## test the library on 2 and 3 ranks: about three minutes
+test: $(READY) ## test the library on 2 and 3 ranks: four to five minutes
 ifndef TIERS
 	$(PYTHON) tests/testing/test_canary.py
 	$(PYTHON) -m pytest $(if $(filter file,$(origin MPIEXEC)),-o ranks_jobs=2) $(if $(VENV),--max-warnings=0) $(TESTS) $(ARGS)
