@@ -202,7 +202,7 @@ SPLITS = {**LAYOUTS, "exact": SUMS["exact"], "local micro-batches": {"mode": "lo
 
 @pytest.mark.parametrize("split", SPLITS)
 @pytest.mark.thorough(but="replicated")
-@pytest.mark.exhaustive(but=["replicated", "stages", "local micro-batches"])
+@pytest.mark.exhaustive(but=["replicated", "stages", "local micro-batches", "sharded model"])
 def test_a_loss_or_measure_of_the_whole_batch_is_refused_unless_allowed(comm, split):
     remedies = {"Dice loss": {"loss": dice}, "It is a sum": {"loss": noisy_sum}, r"in metrics\(\)": {"measure": f1}}
     for remedy, functions in remedies.items():

@@ -182,7 +182,15 @@ def perturb(parameters: Iterable[Tensor], seed: int = 0, size: float = PERTURBAT
     for parameter in parameters:
         if parameter.requires_grad and parameter.is_floating_point() and not nn.parameter.is_lazy(parameter):
             inputs = parameter.shape[1:].numel() if parameter.ndim > 1 else 10
-            values = parameter.to_local() if hasattr(parameter, "to_local") else parameter
-            generator = torch.Generator(values.device).manual_seed(seed := seed + 1)
-            noise = torch.randn(values.shape, generator=generator, dtype=values.dtype, device=values.device)
-            values.add_(noise, alpha=size / max(1, inputs) ** 0.5)
+            generator = torch.Generator(parameter.device).manual_seed(seed := seed + 1)
+            noise = torch.randn(parameter.shape, generator=generator, dtype=parameter.dtype, device=parameter.device)
+            parameter.add_(_sharded_as(parameter, noise), alpha=size / max(1, inputs) ** 0.5)
+
+
+def _sharded_as(parameter: Any, whole: Tensor) -> Tensor:
+    """Return this rank's part of a tensor that all ranks have, if the parameter is sharded."""
+    if not hasattr(parameter, "to_local"):
+        return whole
+    from torch.distributed.tensor import distribute_tensor
+
+    return distribute_tensor(whole, parameter.device_mesh, parameter.placements, src_data_rank=None)
