@@ -73,6 +73,7 @@ def test_same_result_has_the_unsharded_bits_also_when_resumed_on_other_ranks(
     task = replace(awkward(torch.float32), make=make, optimizer=own)
     options = {"batch_size": 16, "micro_batch": 4, "clip_norm": 0.1, "precision": precision}
     options["recipe"] = Recipe(epochs=3, optimizer=name, schedule="cosine", weight_decay=None if own else 0.1)
+    options["allow"] = "loss"  # `Centred` chooses a branch by a batch's first sample
     expected = train(task, MPI.COMM_SELF, SameResultConfig(), **options).model
     options |= {"checkpoint": folder / "saved", "resume": True}
     train(task, comm, mode, [Stop(2)], **options)
