@@ -187,10 +187,10 @@ def perturb(parameters: Iterable[Tensor], seed: int = 0, size: float = PERTURBAT
             parameter.add_(_sharded_as(parameter, noise), alpha=size / max(1, inputs) ** 0.5)
 
 
-def _sharded_as(parameter: Any, whole: Tensor) -> Tensor:
+def _sharded_as(parameter: Any, full_tensor: Tensor) -> Tensor:
     """Return this rank's part of a tensor that all ranks have, if the parameter is sharded."""
     if not hasattr(parameter, "to_local"):
-        return whole
+        return full_tensor
     from torch.distributed.tensor import distribute_tensor
 
-    return distribute_tensor(whole, parameter.device_mesh, parameter.placements, src_data_rank=None)
+    return distribute_tensor(full_tensor, parameter.device_mesh, parameter.placements, src_data_rank=None)
