@@ -57,3 +57,9 @@ def test_a_debugger_under_mpiexec_stops_in_the_rank():
     words = "-m", "hpcdl.run", "-c", "import ctypes; ctypes.string_at(0)"
     run = run_ranks(1, "-c", become, *gdb, *words, timeout_s=HANG_S)
     assert re.search(r"(?m)^#\d.* ffi_call", run.stdout), run.stdout + run.stderr
+
+
+@pytest.mark.thorough
+def test_under_its_reporter_a_rank_still_reports_an_exception_with_its_number_and_host():
+    run = run_ranks(2, "-m", "hpcdl.run", "-c", PROGRAM.format("raise ValueError('enough')"), timeout_s=HANG_S)
+    assert re.search(r"rank 1 of 2 on \S+ raised, and ends the job:\nTraceback", run.stderr), run.stderr

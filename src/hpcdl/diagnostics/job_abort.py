@@ -99,6 +99,12 @@ def install_abort_hook() -> None:
         sys.excepthook = _Abort(sys.excepthook)
 
 
+def adopt_abort_hook() -> None:
+    """Make the inherited excepthook this process's own. For a child that was forked to be the rank."""
+    if isinstance(sys.excepthook, _Abort):
+        sys.excepthook.process = os.getpid()
+
+
 def has_failed() -> bool:
     """Return whether the exiting program is known to have failed.
 
