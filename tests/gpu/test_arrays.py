@@ -22,7 +22,7 @@ from hpcdl import collectives, settings
 from hpcdl.cli.selftest.cases import put, read
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime import compiled
-from hpcdl.runtime.gpu.kernels import Kernel
+from hpcdl.runtime.gpu.kernels import GpuKernel
 
 
 @pytest.mark.ranks(2, 3)
@@ -360,7 +360,7 @@ def test_a_kept_plan_keeps_no_array(comm: MPI.Intracomm, cupy: Any) -> None:
 @pytest.mark.usefixtures("by_mpi")
 def test_a_large_array_is_added_by_few_kernels(comm: MPI.Intracomm, cupy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pieces of 1 MiB would suit a processor's cache."""
-    added, x = Asked(monkeypatch, cupy, Kernel, "launch"), cupy.ones(comm.size << 20, "float32")
+    added, x = Asked(monkeypatch, cupy, GpuKernel, "launch"), cupy.ones(comm.size << 20, "float32")
     hpcdl.allreduce(x, comm, algorithm="ring")
     assert len(added.calls) == comm.size - 1
 

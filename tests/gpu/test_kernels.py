@@ -152,7 +152,7 @@ def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_m
     comm, cupy, transport, monkeypatch, form
 ):
     dtype, op = "int16", "bor"
-    monkeypatch.setattr(kernels, "_loaded", cache(kernels.Kernel))  # so that no other test has loaded this kernel
+    monkeypatch.setattr(kernels, "_loaded", cache(kernels.GpuKernel))  # so that no other test has loaded this kernel
     monkeypatch.setattr(short, "SHORT_BYTES", -1)
     # The same moves with another op, whose kernel must not count as this one.
     call("allreduce", form, cupy.ones((40, 3), dtype)[:, :2], comm, op="max", algorithm="ring")

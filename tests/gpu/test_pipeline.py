@@ -16,8 +16,8 @@ from hpcdl.cli.selftest.cases import put, read
 from hpcdl.comm.channel import channel
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.diagnostics.record import begin
-from hpcdl.runtime.gpu import lanes
-from hpcdl.runtime.gpu.kernels import Kernel
+from hpcdl.runtime.gpu import message_queues
+from hpcdl.runtime.gpu.kernels import GpuKernel
 from hpcdl.runtime.plan import NAMELESS, Work
 
 pytestmark = pytest.mark.usefixtures("by_mpi")
@@ -230,7 +230,7 @@ def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):
 def test_downloads_uploads_and_additions_have_a_stream_each(comm, library, staged, monkeypatch):
     x, streams = library.ones(LONG), {}
     memory, device = type(hpcdl.arrays.vector.UserArray(x).device), device_of(x)
-    for kind, name in ((memory, "download"), (memory, "upload"), (Kernel, "launch")):
+    for kind, name in ((memory, "download"), (memory, "upload"), (GpuKernel, "launch")):
         function = getattr(kind, name)
 
         def spy(*arguments, function=function, name=name):
@@ -278,8 +278,8 @@ def test_segments_are_copied_and_added_while_others_travel(comm, library, staged
     memory = type(hpcdl.arrays.vector.UserArray(x).device)
     spy(memory, "download", lambda *_: "down")
     spy(memory, "upload", lambda *_: "up")
-    spy(Kernel, "launch", lambda *_: "add")
-    spy(lanes.Lane, "_start", lambda _, transfer, buffer: "send" if transfer.sends else "receive")
+    spy(GpuKernel, "launch", lambda *_: "add")
+    spy(message_queues.MessageQueue, "_start", lambda _, transfer, buffer: "send" if transfer.sends else "receive")
     hpcdl.reduce_scatter(x, comm, algorithm="ring")
     assert log.count("down") == log.count("add") == 4
     assert log[: log.index("send")].count("down") == 2, "the next segment is on its way down while one is sent"

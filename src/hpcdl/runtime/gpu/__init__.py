@@ -4,7 +4,7 @@ route.py        which way a call's data takes, and why: a pure function
 offer.py        what a rank knows for that choice, and how the ranks agree on it
 call.py         takes the call's turn on the communication stream, and runs its one transport
 ipc/            inside a node: kernels write to the peers' slots, and add straight from their own
-mpi.py          messages by MPI, on device pointers or through pinned memory; lanes.py has their queues
+mpi.py          messages by MPI, on device pointers or through pinned memory; message_queues.py holds them
 nccl/           messages by NCCL
 short.py        short arrays, which are added on the host
 native.py       MPI's own all-reduce

@@ -37,7 +37,7 @@ class KernelLaunch:
         self.blocks = min(MAX_BLOCKS, -(-longest_bytes // (THREADS * THREAD_BYTES)))
 
 
-class Kernel:
+class GpuKernel:
     """The kernel for a type and a reduction, loaded on a GPU."""
 
     def __init__(self, device: Device, dtype: str, combine: str) -> None:
@@ -61,10 +61,10 @@ def options_for(dtype: str, combine: str) -> list[str]:
     return [f"-DELEMENT={dtype}", f"-DCOMBINE={combine}", f"-DWORDS={WORDS}"]
 
 
-_loaded = cache(Kernel)
+_loaded = cache(GpuKernel)
 
 
-def kernel_for(device: Device, dtype: str, op: str | None) -> Kernel:
+def kernel_for(device: Device, dtype: str, op: str | None) -> GpuKernel:
     """Return the kernel of a collective, which is compiled and loaded at first use. That can fail on one rank alone."""
     return _loaded(device, dtype, UFUNCS[op or "sum"])  # any of a type's kernels copies
 

@@ -17,7 +17,7 @@ from hpcdl.runtime.compile.launches import GpuMove, with_few_terms
 from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.gpu.driver import Current
 from hpcdl.runtime.gpu.kernels import KernelLaunch, addresses_of, kernel_for, memories_of
-from hpcdl.runtime.gpu.lanes import DeviceMessage, Lanes, staged_bytes
+from hpcdl.runtime.gpu.message_queues import DeviceMessage, MessageQueues, staged_bytes
 from hpcdl.runtime.gpu.turn import Turn
 from hpcdl.runtime.plan import Steps
 
@@ -63,25 +63,25 @@ class MpiTransport:
         channel = self._channel
         if not self._by_pointers:
             channel.pinned.reserve(self._device, self._program.pinned_bytes)
-        lanes = Lanes(channel, self._device, tag, by_pointers=self._by_pointers)
+        queues = MessageQueues(channel, self._device, tag, by_pointers=self._by_pointers)
         addresses = addresses_of(self._memories)
         messages = list[DeviceMessage]()
         traffic.sent_bytes += self._script.sent_bytes
         try:
             for line in self._program.lines:
                 if isinstance(line, Post):
-                    messages.append(lanes.post(line, self._memories[line.buffer]))
+                    messages.append(queues.post(line, self._memories[line.buffer]))
                     continue
-                lanes.latest_event.invalidate()  # later messages must wait for the GPU work queued here
+                queues.latest_event.invalidate()  # later messages must wait for the GPU work queued here
                 if isinstance(line, KernelLaunch):
-                    lanes.advance()  # start the posted messages before this kernel is queued
+                    queues.advance()  # start the posted messages before this kernel is queued
                     with Current(self._kernel.driver):
                         self._kernel.launch(line, addresses)
                 elif isinstance(line, Wait):
                     for number in line.messages:
                         if not messages[number].done:
-                            yield from poll_until(partial(lanes.is_done, messages[number]), channel.check_errors)
-            yield from poll_until(lanes.advance, channel.check_errors)
+                            yield from poll_until(partial(queues.is_done, messages[number]), channel.check_errors)
+            yield from poll_until(queues.advance, channel.check_errors)
         except BaseException as error:
-            channel.interrupt(error, self, messages, lanes)  # MPI may still use these buffers: keep them alive
+            channel.interrupt(error, self, messages, queues)  # MPI may still use these buffers: keep them alive
             raise

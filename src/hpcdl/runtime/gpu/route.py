@@ -108,7 +108,7 @@ def _why_not_ipc(request: Request, settings: Settings, machine: Machine) -> str:
         return "another library runs this algorithm"
     if settings.ipc_switch is not None:
         return "" if settings.ipc_switch else "CUDA IPC is turned off for a measurement"
-    saves_a_wait = request.is_stream_ordered and machine.nodes == 1  # MPI's lanes make the host wait in any case
+    saves_a_wait = request.is_stream_ordered and machine.nodes == 1  # messages by MPI make the host wait in any case
     if request.is_short and not saves_a_wait:
         return "short arrays are added faster on the host"
     if settings.ipc or settings.ipc_verdict == "faster":

@@ -30,7 +30,7 @@ from hpcdl.runtime.compiled import Compiled, compiled_for_kind
 from hpcdl.runtime.execution import Execution
 from hpcdl.runtime.gpu import short
 from hpcdl.runtime.gpu.ipc.transport import IpcProgram, IpcRun, program_of
-from hpcdl.runtime.gpu.kernels import Kernel, kernel_for
+from hpcdl.runtime.gpu.kernels import GpuKernel, kernel_for
 from hpcdl.runtime.gpu.order import in_order
 from hpcdl.runtime.gpu.route import IPC
 from hpcdl.runtime.plan import BLOCKING, Steps, finish
@@ -53,7 +53,7 @@ class _Cached(NamedTuple):
     description: About
     call_hash: int
     program: IpcProgram
-    kernel: Kernel
+    kernel: GpuKernel
 
 
 class ByIpc(NamedTuple):

@@ -30,8 +30,8 @@ from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.compile.slots import SlotStep, steps_of, uses_scratch
 from hpcdl.runtime.gpu.driver import Current
 from hpcdl.runtime.gpu.ipc.setup import EVENTS, GpuSlots
-from hpcdl.runtime.gpu.kernels import Kernel, KernelLaunch, addresses_of, kernel_for, memories_of
-from hpcdl.runtime.gpu.lanes import Lanes, staged_bytes
+from hpcdl.runtime.gpu.kernels import GpuKernel, KernelLaunch, addresses_of, kernel_for, memories_of
+from hpcdl.runtime.gpu.message_queues import MessageQueues, staged_bytes
 from hpcdl.runtime.gpu.order import Ticket
 from hpcdl.runtime.gpu.turn import Turn
 from hpcdl.runtime.plan import Steps
@@ -79,7 +79,7 @@ def program_of(channel: Channel, script: Script) -> IpcProgram:
 
 
 class IpcTransport:
-    """A script bound to GPU arrays and to the node's slots. Messages to other nodes take MPI's lanes."""
+    """A script bound to GPU arrays and to the node's slots. Messages to other nodes travel by MPI."""
 
     def __init__(self, channel: Channel, script: Script, device: Device, x: Vector, out: Vector) -> None:
         """Compile the steps, load the kernel, and allocate scratch if any step needs some."""
@@ -97,29 +97,29 @@ class IpcTransport:
         run = IpcRun(self._channel, self._program, self._kernel, addresses, tag, partial(self._post, tag))
         return Ticket(self._channel, tag, lambda _: run.steps()).launched()
 
-    def _post(self, tag: int, posts: Sequence[Post]) -> Lanes:
-        """Queue a step's messages to and from other nodes, and return their lanes."""
+    def _post(self, tag: int, posts: Sequence[Post]) -> MessageQueues:
+        """Queue a step's messages to and from other nodes, and return their queues."""
         if not self._by_pointers:
             self._channel.pinned.reserve(self._device, self._program.pinned_bytes)
-        lanes = Lanes(self._channel, self._device, tag, by_pointers=self._by_pointers)
+        queues = MessageQueues(self._channel, self._device, tag, by_pointers=self._by_pointers)
         for post in posts:
-            lanes.post(post, self._memories[post.buffer])
-        return lanes
+            queues.post(post, self._memories[post.buffer])
+        return queues
 
 
 class IpcRun:
-    """One run of a program on the buffers at some addresses. Between nodes it needs `post`, to make the lanes."""
+    """One run of a program on the buffers at some addresses. Between nodes it needs `post`, to make the queues."""
 
-    _lanes: Lanes | None = None
+    _queues: MessageQueues | None = None
 
     def __init__(
         self,
         channel: Channel,
         program: IpcProgram,
-        kernel: Kernel,
+        kernel: GpuKernel,
         addresses: Sequence[int],
         tag: int,
-        post: Callable[[Sequence[Post]], Lanes] | None = None,
+        post: Callable[[Sequence[Post]], MessageQueues] | None = None,
     ) -> None:
         self._channel = channel
         self._program = program
@@ -146,7 +146,7 @@ class IpcRun:
                 if not self._try(step):
                     yield from poll_until(partial(self._try, step), channel.check_errors)
                 if step.posts or step.strands:
-                    self._lanes = self._post(step.posts) if self._post and step.posts else None
+                    self._queues = self._post(step.posts) if self._post and step.posts else None
                     yield from poll_until(partial(self._advance, [*map(deque, step.strands)]), channel.check_errors)
             self._slots.end_call(driver)
             yield from poll_until(partial(MPI.Request.Testall, self._sends), channel.check_errors)
@@ -191,8 +191,8 @@ class IpcRun:
         return True
 
     def _advance(self, strands: list[deque[_Step]]) -> bool:
-        """Advance strands and lanes without blocking. Return whether all have ended."""
+        """Advance strands and messages without blocking. Return whether all have ended."""
         for strand in strands:
             while strand and self._try(strand[0]):
                 strand.popleft()
-        return (self._lanes is None or self._lanes.advance()) and not any(strands)
+        return (self._queues is None or self._queues.advance()) and not any(strands)

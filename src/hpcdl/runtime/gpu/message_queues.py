@@ -1,4 +1,4 @@
-"""Messages from and to GPU memory. A lane is the queue of those for one peer and direction.
+"""Messages from and to GPU memory, with a queue for each peer and direction.
 
 Nothing here blocks: `advance` starts and completes what it can, and needs the communication stream to be current.
 Downloads and uploads have a stream each, so that both directions of PCIe and the additions are busy at once.
@@ -21,7 +21,7 @@ from hpcdl.comm.channel import Channel
 from hpcdl.kernel.lines import Isend, Post
 
 PIECES = 2
-"""The pinned buffers that a lane may hold: while MPI transfers one, the next is copied."""
+"""The pinned buffers that a queue may hold: while MPI transfers one, the next is copied."""
 
 
 class DeviceMessage:
@@ -39,42 +39,42 @@ class DeviceMessage:
         self.sends = sends
 
 
-class Lanes:
-    """The lanes of one run. All advance while one is awaited, since its peer may be waiting for another."""
+class MessageQueues:
+    """The queues of one run. All advance while one is awaited, since its peer may be waiting for another."""
 
     def __init__(self, channel: Channel, device: Device, tag: int, *, by_pointers: bool) -> None:
         self._channel = channel
         self._device = device
         self._tag = tag
         self._by_pointers = by_pointers
-        self._lanes: dict[tuple[int, type], Lane] = {}
-        self._active: dict[Lane, None] = {}
+        self._queues: dict[tuple[int, type], MessageQueue] = {}
+        self._active: dict[MessageQueue, None] = {}
         self.latest_event = LatestEvent(device)
 
     def post(self, post: Post, memory: DeviceMemory) -> DeviceMessage:
-        """Add a message to the lane for its peer and direction, which is made at first use, and return it."""
+        """Add a message to the queue for its peer and direction, which is made at first use, and return it."""
         message = DeviceMessage(memory, post.lo, post.hi, sends=isinstance(post, Isend))
-        lane = self._lanes.get((post.peer, type(post)))
-        if lane is None:
+        queue = self._queues.get((post.peer, type(post)))
+        if queue is None:
             ends = self._device, self._channel.wire, post.peer, self._tag, self.latest_event
-            staged_lane = StagedSends if message.sends else StagedReceives
-            lane = PointerLane(*ends) if self._by_pointers else staged_lane(*ends, self._channel.pinned)
-            self._lanes[post.peer, type(post)] = lane
-        lane.post(message)
-        self._active[lane] = None
+            staged_queue = StagedSends if message.sends else StagedReceives
+            queue = PointerQueue(*ends) if self._by_pointers else staged_queue(*ends, self._channel.pinned)
+            self._queues[post.peer, type(post)] = queue
+        queue.post(message)
+        self._active[queue] = None
         return message
 
     def advance(self) -> bool:
-        """Advance all lanes without blocking. Return whether all messages are complete."""
+        """Advance all queues without blocking. Return whether all messages are complete."""
         if self._active:
             with self._device.using_stream(self._device.communication_stream()):
-                for lane in [*self._active]:
-                    if lane.advance():
-                        del self._active[lane]
+                for queue in [*self._active]:
+                    if queue.advance():
+                        del self._active[queue]
         return not self._active
 
     def is_done(self, message: DeviceMessage) -> bool:
-        """Advance all lanes, and return whether this message is complete."""
+        """Advance all queues, and return whether this message is complete."""
         self.advance()
         if not message.done:
             os.sched_yield()  # polling is slow, and a peer may need this core
@@ -82,7 +82,7 @@ class Lanes:
 
 
 def staged_bytes(posts: Iterable[Post]) -> int:
-    """Return the pinned memory that a round of staged messages needs. A lane holds at most PIECES buffers."""
+    """Return the pinned memory that a round of staged messages needs. A queue holds at most PIECES buffers."""
     counts = Counter[tuple[int, type]]()
     nbytes = 0
     for post in posts:
@@ -92,8 +92,8 @@ def staged_bytes(posts: Iterable[Post]) -> int:
     return nbytes
 
 
-class Lane(ABC):
-    """A queue of messages to or from one peer, which complete in order."""
+class MessageQueue(ABC):
+    """The messages to or from one peer, which complete in order."""
 
     def __init__(self, device: Device, wire: MPI.Comm, peer: int, tag: int, latest_event: LatestEvent) -> None:
         self._device = device
@@ -123,8 +123,8 @@ class Lane(ABC):
         self._in_flight.append(message)
 
 
-class PointerLane(Lane):
-    """A lane that passes device pointers to a CUDA-aware MPI, which knows nothing of streams."""
+class PointerQueue(MessageQueue):
+    """A queue that passes device pointers to a CUDA-aware MPI, which knows nothing of streams."""
 
     def advance(self) -> bool:
         """Start the messages whose earlier kernels have ended. Return whether all messages are complete."""
@@ -155,8 +155,8 @@ class LatestEvent:
         self._event = None
 
 
-class StagedLane(Lane):
-    """The base of the lanes that copy each message through pinned host memory."""
+class StagedQueue(MessageQueue):
+    """The base of the queues that copy each message through pinned host memory."""
 
     def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent, pool: Pool) -> None:
         super().__init__(device, wire, peer, tag, latest_event)
@@ -176,8 +176,8 @@ class StagedLane(Lane):
     def _next_with_buffer(self) -> DeviceMessage | None:
         """Give the next waiting message a pinned buffer and return it. Return None if there is no message or buffer.
 
-        A lane's first buffer is urgent, and never waits for memory that other messages hold: those might be waiting for
-        this one, by way of another rank.
+        A queue's first buffer is urgent, and never waits for memory that other messages hold: those might be waiting
+        for this one, by way of another rank.
         """
         if not self._waiting or self._buffers_held == PIECES:
             return None
@@ -196,8 +196,8 @@ class StagedLane(Lane):
         self._buffers_held = self._buffers_held - 1
 
 
-class StagedSends(StagedLane):
-    """A lane that copies each message to pinned host memory, and then sends it."""
+class StagedSends(StagedQueue):
+    """A queue that copies each message to pinned host memory, and then sends it."""
 
     def advance(self) -> bool:
         """Free the buffers of sent messages, download further ones, and send those. Return whether all are complete."""
@@ -212,8 +212,8 @@ class StagedSends(StagedLane):
         return not (self._waiting or self._buffers_held)
 
 
-class StagedReceives(StagedLane):
-    """A lane that receives each message in pinned host memory, and then copies it to the GPU."""
+class StagedReceives(StagedQueue):
+    """A queue that receives each message in pinned host memory, and then copies it to the GPU."""
 
     def advance(self) -> bool:
         """Upload the messages that have arrived, and start further receives. Return whether all are complete."""
