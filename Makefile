@@ -125,17 +125,17 @@ test-gpu: $(READY) ## test CuPy and torch on a GPU or, where there is none, on e
 	  $$PYTHON -m pytest -rfEs --tiers=$(TIERS) $(TESTS) $(ARGS)
 
 test-all: ## everything: CI's steps, the exhaustive cases, Open MPI, the oldest versions, torch's own tests, verbs, cgroups and Arm: hours
-	bash tests/ci/all.sh $(PARTS)
+	bash tests/tools/ci/all.sh $(PARTS)
 
 planted: $(READY) ## mutation testing: list the mutants that the tests miss: an hour
-	$(PYTHON) tests/planted/run.py $(ARGS)
+	$(PYTHON) tests/tools/planted/run.py $(ARGS)
 
 check: $(READY) ## check style, format and types, and compile the kernel with warnings as errors
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m mypy
-	$(PYTHON) tests/style/vague_names.py
-	$(PYTHON) tests/style/dense_statements.py
+	$(PYTHON) tests/tools/style/vague_names.py
+	$(PYTHON) tests/tools/style/dense_statements.py
 	$(CC) -std=gnu11 -O2 -Wall -Wextra -Werror -shared -fPIC -o /dev/null src/hpcdl/kernel/*.c \
 	  -I"$$($(PYTHON) -c 'import sysconfig; print(sysconfig.get_path("include"))')"
 

@@ -44,7 +44,7 @@ if not {"PRTE_MCA_prte_tmpdir_base", "MPIEXEC"} & os.environ.keys():
     os.environ.update(PRTE_MCA_prte_tmpdir_base=sessions)
     atexit.register(shutil.rmtree, sessions, ignore_errors=True)
 
-STARTUP = str(Path(__file__).with_name("startup"))
+STARTUP = str(Path(__file__).parent / "tools" / "startup")
 if STARTUP not in sys.path:
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [STARTUP, os.environ.get("PYTHONPATH")]))
     runpy.run_path(f"{STARTUP}/sitecustomize.py")
@@ -135,7 +135,7 @@ def cpu_seconds() -> float:
 
 
 def record(*lines: str, path: str | None = RECORD) -> None:
-    """Note what was collected and what has run, for ci/ran.py."""
+    """Note what was collected and what has run, for tools/ci/ran.py."""
     if path:
         with open(path, "ab", buffering=0) as file:  # in one write: two steps run at once
             file.write("".join(f"{line}\n" for line in lines).encode())

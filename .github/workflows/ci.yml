@@ -32,5 +32,5 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba  # the newcomer, who is not root, needs it too
           init-shell: none
       - if: github.event_name == 'schedule'
-        run: . tests/ci/debian.sh && make test-all PARTS=${{ matrix.part }}
+        run: . tests/tools/ci/debian.sh && make test-all PARTS=${{ matrix.part }}
         shell: bash

@@ -88,7 +88,7 @@ def version() -> tuple[int, ...]:
 
 
 def installation() -> Path:
-    """Return the folder that holds SLURM's usr/: the root, or where tests/ci/current_slurm.sh has unpacked it."""
+    """Return the folder that holds SLURM's usr/: the root, or where tests/tools/ci/current_slurm.sh has unpacked it."""
     programs = Path(find("slurmd")).parent
     return programs.parent if programs.name == "wrappers" else Path("/")
 

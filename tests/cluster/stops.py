@@ -10,7 +10,7 @@ from pages import ROOT
 from cluster.endings import CANCELLED, COMPLETED, FAILED, LAUNCHERS, REQUEUED
 
 LIGHTNING = ROOT / "build" / "lightning"
-"""Where tests/ci/all.sh installs it."""
+"""Where tests/tools/ci/all.sh installs it."""
 
 # A rank writes its process ID to at-RANK when the request may come. One rank saves for all.
 PRELUDE = """

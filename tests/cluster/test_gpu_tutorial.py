@@ -1,4 +1,4 @@
-"""A newcomer follows the tutorial's page on GPUs, on emulated ones under SLURM: `tests/ci/suite.sh cluster`."""
+"""A newcomer follows the tutorial's page on GPUs, on emulated ones under SLURM: `tests/tools/ci/suite.sh cluster`."""
 
 import os
 import sys
@@ -12,7 +12,7 @@ from hpcdl.testing.launch import is_open_mpi
 
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs this"),
+    pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs this"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.skipif(is_open_mpi(), reason="the tutorial sets up MPICH"),
     pytest.mark.thorough,

@@ -1,4 +1,4 @@
-"""What takes a SLURM to see of jobs/, on four nodes: `tests/ci/suite.sh cluster`; the rest is in tests/jobs."""
+"""What takes a SLURM to see of jobs/, on four nodes: `tests/tools/ci/suite.sh cluster`; the rest is in tests/jobs."""
 
 import json
 import os
@@ -23,7 +23,7 @@ from hpcdl.testing.launch import is_open_mpi, marked_pids
 JOBS = ROOT / "jobs"
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs these: a minute or two"),
+    pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs these: a minute or two"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.thorough,
 ]

@@ -14,7 +14,7 @@ from cluster.slurm import Slurm, missing
 from cluster.test_jobs import ONE_A_NODE, RUN, WANTED, needs_mpich, variables
 
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs these"),
+    pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs these"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.thorough,
     needs_mpich,

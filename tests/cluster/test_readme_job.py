@@ -1,4 +1,4 @@
-"""The README's SLURM job prints what the README shows: `tests/ci/suite.sh cluster`."""
+"""The README's SLURM job prints what the README shows: `tests/tools/ci/suite.sh cluster`."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 
 
 @pytest.mark.thorough
-@pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs this")
+@pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs this")
 @pytest.mark.skipif(WANTED and bool(missing()), reason=missing())
 def test_the_readmes_job_sums_on_two_nodes_of_two_ranks(tmp_path: Path) -> None:
     pages.save(pages.ROOT / "README.md", tmp_path)

@@ -1,4 +1,4 @@
-"""A newcomer copies the commands of the tutorial's page on SLURM, on one of four nodes: `tests/ci/suite.sh cluster`."""
+"""A newcomer copies the tutorial's commands for SLURM, on one of four nodes: `tests/tools/ci/suite.sh cluster`."""
 
 import os
 import shlex
@@ -15,7 +15,7 @@ from hpcdl.testing.launch import is_open_mpi
 TUTORIAL = pages.ROOT / "docs" / "tutorial"
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs this: a minute or two"),
+    pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs this: a minute or two"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.skipif(is_open_mpi(), reason="the tutorial sets up MPICH"),
     pytest.mark.thorough,

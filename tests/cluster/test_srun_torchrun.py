@@ -1,4 +1,4 @@
-"""The backend under the real torchrun, which srun starts once on each of two nodes: `tests/ci/suite.sh cluster`."""
+"""The backend under the real torchrun, which srun starts on each of two nodes: `tests/tools/ci/suite.sh cluster`."""
 
 import os
 import sys
@@ -13,7 +13,7 @@ from hpcdl.testing.launch import is_open_mpi
 
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs these"),
+    pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs these"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
 ]
 TORCHRUN, HPCDL_RUN = "torch.distributed.run", "hpcdl run"

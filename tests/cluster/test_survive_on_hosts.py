@@ -19,7 +19,7 @@ from benchmarks.techniques.survive_soak import run as survive_soak
 
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs these: a minute"),
+    pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs these: a minute"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     needs_ulfm,
     pytest.mark.usefixtures("open_mpi"),

@@ -1,4 +1,4 @@
-"""Every template on a real SLURM under both MPIs: `tests/ci/suite.sh cluster`.
+"""Every template on a real SLURM under both MPIs: `tests/tools/ci/suite.sh cluster`.
 
 Each is a task of an array, with a pipe to tee and a line that cleans up. It is requeued once, and it crashes once.
 """
@@ -16,7 +16,7 @@ from cluster.slurm import PMIX, Slurm, missing
 from cluster.test_jobs import OFI, ONE_A_NODE, WANTED, variables
 
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs these"),
+    pytest.mark.skipif(not WANTED, reason="tests/tools/ci/suite.sh cluster runs these"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.thorough,
 ]

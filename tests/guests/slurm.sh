@@ -1,5 +1,5 @@
 #!/bin/bash
-# The cases of `tests/ci/suite.sh cgroup`, which runs this in the guest: a job's time limit, preemption and scancel, on SLURM's real
+# The cases of `tests/tools/ci/suite.sh cgroup`, which runs this in the guest: a job's time limit, preemption and scancel, on SLURM's real
 # default tracker, proctrack/cgroup. Arguments name some of the launchers.
 [ "$(hostname)" = login ] && [ -e /start ] || { echo "slurm.sh is for the guest of boot.sh" >&2; exit 1; }
 HANG_S=$(cd ../support && python3 -c 'import limits; print(limits.HANG_S)')

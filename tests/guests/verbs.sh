@@ -1,6 +1,6 @@
 #!/bin/bash
 # The cases of `make test-rdma`, which runs this in the guest. Arguments name some of them. Times here mean nothing.
-export PYTHONPATH=$PYTHONPATH:$CHECKOUT/tests/startup HPCDL_STALL_SECONDS=0
+export PYTHONPATH=$PYTHONPATH:$CHECKOUT/tests/tools/startup HPCDL_STALL_SECONDS=0
 export HANG_S=$(cd ../support && python3 -c 'import limits; print(limits.HANG_S)')
 
 fail() { echo "FAILED: $*" | tee -a /tmp/failed; }

@@ -166,7 +166,7 @@ def fuzz(*program, mutations, seed=0):
 def test_no_input_makes_the_code_leave_its_buffers(tmp_path, monkeypatch):
     if not Path(subprocess.check_output(["cc", "-print-file-name=libasan.so"], text=True).strip()).exists():
         pytest.skip("the compiler has no libasan.so")
-    monkeypatch.setenv("ASAN_OPTIONS", "detect_leaks=0:verify_asan_link_order=0")  # tests/startup preloads a library
+    monkeypatch.setenv("ASAN_OPTIONS", "detect_leaks=0:verify_asan_link_order=0")  # conftest.py preloads a library
     fuzz(build(tmp_path, "cc", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"), mutations=60)
 
 

@@ -116,7 +116,7 @@ def readme_use(word: str) -> tuple[str, Block]:
     return block.text, shown
 
 
-SPEED_UPS = {"PYTHONPATH": str(ROOT / "tests" / "startup")}
+SPEED_UPS = {"PYTHONPATH": str(ROOT / "tests" / "tools" / "startup")}
 """Shortens the import of torch, and makes nothing importable that a job could need."""
 
 

@@ -150,7 +150,7 @@ def without_size(text):
 
 def compare(folder, monkeypatch, files, arguments, jobs):
     if "-n" in arguments.split() and not find_spec("xdist"):
-        pytest.skip("pytest-xdist is not installed; tests/ci/suite.sh oldest has it")
+        pytest.skip("pytest-xdist is not installed; tests/tools/ci/suite.sh oldest has it")
     launches = folder / "launches"
     launches.touch()
     for name, value in environment().items():  # Open MPI's, which a launcher with another name does not get

@@ -68,7 +68,7 @@ def test_on_ranks(comm, snapshot): assert comm.allreduce(1) == snapshot
 """
 
 
-@pytest.mark.skipif(not find_spec("syrupy"), reason="syrupy is not installed; tests/ci/suite.sh oldest has it")
+@pytest.mark.skipif(not find_spec("syrupy"), reason="syrupy is not installed; tests/tools/ci/suite.sh oldest has it")
 @pytest.mark.exhaustive
 def test_an_update_writes_the_snapshots_of_ranks_and_none_deletes_them(tmp_path):
     write(tmp_path, test_it=SNAPSHOTS)

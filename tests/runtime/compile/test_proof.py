@@ -122,7 +122,7 @@ def test_compiling_and_proving_need_no_mpi():
 def test_a_fault_in_a_writer_is_caught(fault, monkeypatch, capsys):
     *where, words, reason = PLANTED[fault]
     if not applies(*where):
-        pytest.skip("the source has changed: python tests/planted/run.py lists the mutants to update")
+        pytest.skip("the source has changed: python tests/tools/planted/run.py lists the mutants to update")
     plant(monkeypatch, *where)
     assert main(["verify", *words.split(), "--compiled"]) == 1
     said = capsys.readouterr().err

@@ -2,8 +2,8 @@
 # `make test-all`: CI's steps, the exhaustive cases, and repeats in other environments.
 # It runs the parts that its arguments name, or else those that have not yet passed on this tree.
 set -u
-cd "$(dirname "$0")/../.." || exit 1
-. tests/ci/steps.sh
+cd "$(dirname "$0")/../../.." || exit 1
+. tests/tools/ci/steps.sh
 
 bound_step() { step "${@:2}"; }  # unbound, for the races that need ranks to run at the same time
 
@@ -19,21 +19,21 @@ launchers() { lightning; beside on_hosts on_this_host; }
 
 gpus_and_models() {
     step make test-gpu TIERS=exhaustive
-    step tests/ci/suite.sh finetune TIERS=exhaustive
+    step tests/tools/ci/suite.sh finetune TIERS=exhaustive
 }
 explorer() { step make test TIERS=exhaustive TESTS=tests/races; }
-on_hosts() { step tests/ci/suite.sh cluster TIERS=exhaustive; }
+on_hosts() { step tests/tools/ci/suite.sh cluster TIERS=exhaustive; }
 on_this_host() { step make test TIERS=exhaustive ARGS="$(echo --ignore=tests/{cluster,train,races} "${library[@]/#/--ignore=}")"; }
 
 openmpi() {
     step make test MPI=openmpi TESTS="${library[*]} tests/train"
     step make test MPI=openmpi TIERS=quick,thorough,exhaustive TESTS=tests/programs
     step make bench NAME=survive-soak MPI=openmpi ARGS=--demo
-    step tests/ci/suite.sh cluster MPI=openmpi TIERS=quick,thorough,exhaustive
+    step tests/tools/ci/suite.sh cluster MPI=openmpi TIERS=quick,thorough,exhaustive
 }
 
 slurm() {  # the templates, the usual GPU options and a sample of endings on a current SLURM
-    local current=(tests/ci/current_slurm.sh env HPCDL_TEST_CLUSTER=1 .venv/bin/python -m pytest -rs)
+    local current=(tests/tools/ci/current_slurm.sh env HPCDL_TEST_CLUSTER=1 .venv/bin/python -m pytest -rs)
     step "${current[@]}" --all tests/cluster/test_templates.py -k test_a_template_
     step "${current[@]}" --all tests/cluster/test_endings.py -k gpu_options
     step "${current[@]}" --tiers=thorough tests/cluster/test_endings.py -k 'tasks and not gpu_options'
@@ -54,19 +54,19 @@ gpus() {  # another transport and order of kernels, for the tests that they can 
 versions() {
     step make torch-suite
     step make torch-suite PYTHON=.venv-newest/bin/python
-    step tests/ci/suite.sh oldest
+    step tests/tools/ci/suite.sh oldest
 }
 
 guests() {
     step make test-rdma
-    step tests/ci/suite.sh cgroup
+    step tests/tools/ci/suite.sh cgroup
     step make test-arm
 }
 
 newcomer() {  # as root with an empty /dev/shm, since the doctor warns of what the killed jobs of other tests have left
     local alone=()
     [ "$UID" != 0 ] || alone=(unshare --mount sh -c 'mount -t tmpfs tmpfs /dev/shm && exec "$@"' sh)
-    step "${alone[@]}" .venv/bin/python tests/ci/newcomer.py
+    step "${alone[@]}" .venv/bin/python tests/tools/ci/newcomer.py
 }
 
 parts=(ci newcomer ranks races launchers openmpi slurm gpus versions guests)

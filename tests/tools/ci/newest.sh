@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Set up .venv-newest: the newest Python, Open MPI and tested torch, and the newest of what hpcdl depends on.
 set -eu
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 venv=.venv-newest
 pip=("$venv/bin/python" -m pip install --quiet)
 
@@ -19,11 +19,11 @@ if [ ! "$venv/.prepared" -nt requirements-newest.txt ] || [ ! "$venv/.prepared" 
         pandas pillow \
         filelock fsspec jinja2 networkx setuptools sympy typing-extensions nvidia-cuda-runtime
     "${pip[@]}" --no-deps --requirement requirements-newest.txt mlxtend
-    bash tests/ci/cuda_stubs.sh "$venv"
+    bash tests/tools/ci/cuda_stubs.sh "$venv"
     touch "$venv/.prepared"
 fi
 [ "${1:-}" != --prepare ] || exit 0  # the rest writes into src/, as every other environment's set-up does
-sources=(setup.py requirements-newest.txt tests/ci/newest.sh src/hpcdl/kernel/*.[ch])
+sources=(setup.py requirements-newest.txt tests/tools/ci/newest.sh src/hpcdl/kernel/*.[ch])
 [ ! -e "$venv/.ready" ] || [ "$(find "${sources[@]}" -newer "$venv/.ready")" ] || exit 0
 "${pip[@]}" --no-deps --editable .
 "$venv/bin/python" -c 'import hpcdl.kernel._native'

@@ -1,7 +1,7 @@
 """Count the functions, classes, attributes and parameters that are named by one word of vague_words.tsv.
 
-    python tests/style/vague_names.py           fail if there are more than LIMIT
-    python tests/style/vague_names.py --list    also print each place, with better names for its word
+    python tests/tools/style/vague_names.py           fail if there are more than LIMIT
+    python tests/tools/style/vague_names.py --list    also print each place, with better names for its word
 
 Such a word, as `given` or `between`, says neither what a value is nor what a function does. Documented names
 cannot change, and a local variable's meaning is on the screen, so neither is counted.
@@ -16,7 +16,7 @@ from pathlib import Path
 LIMIT = 121
 """Lower it when the count falls."""
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # suite.sh NAME [VARIABLE=VALUE ...]: run tests that need a set-up of their own. tests/README.md describes them.
-# The variables are those of `make test`, as in: tests/ci/suite.sh cluster MPI=openmpi ARGS="-k requeue"
+# The variables are those of `make test`, as in: tests/tools/ci/suite.sh cluster MPI=openmpi ARGS="-k requeue"
 set -eu
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 unset PYTHONDONTWRITEBYTECODE
 
 cluster() {
@@ -14,7 +14,7 @@ finetune() {
         local venv=.venv
         [ "${MPI:-mpich}" = mpich ] || venv=.venv-$MPI
         make --no-print-directory venv "$@"
-        bash tests/ci/finetune.sh "$venv"
+        bash tests/tools/ci/finetune.sh "$venv"
         PYTHONPATH=$(echo "$PWD/$venv"-finetune/lib/python*/site-packages)
         export PYTHONPATH
     fi
@@ -35,7 +35,7 @@ newest() {
         tests/{api,comm,runtime/test_*.py,train/test_train_command.py}
         tests/torch/{test_private_*.py,backend,ddp,checkpoint/test_save_and_load.py,sharded/test_sharded_optimizer.py}
     )
-    bash tests/ci/newest.sh
+    bash tests/tools/ci/newest.sh
     eval ".venv-newest/bin/python -m pytest ${TESTS:-${tests[*]}} ${ARGS-}"  # as make does, for the quotes in ARGS
     .venv-newest/bin/python -m pytest --tiers="${TIERS:-quick,thorough}" \
         tests/programs/test_torchrun.py tests/launch/test_plain_mpiexec.py tests/torch/ddp/test_compiled_code.py \
@@ -43,7 +43,7 @@ newest() {
 }
 
 oldest() {
-    eval "bash tests/ci/oldest.sh ${ARGS-}"
+    eval "bash tests/tools/ci/oldest.sh ${ARGS-}"
 }
 
 cgroup() {

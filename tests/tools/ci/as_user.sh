@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Run pytest with these arguments as a user who is not root. CI runs as root, whom no permission stops.
 set -eu
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 pytest=(.venv/bin/python -m pytest "$@")
 [ "$(id -u)" = 0 ] || exec "${pytest[@]}"
 

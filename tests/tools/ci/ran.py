@@ -1,4 +1,4 @@
-"""Check that every case that is not exhaustive has run: `python tests/ci/ran.py RECORD`, the last step of CI.
+"""Check that every case that is not exhaustive has run: `python tests/tools/ci/ran.py RECORD`, the last step of CI.
 
 conftest.py writes RECORD. A line has a word, seconds and a case's name. The word is the case's tier when it is
 collected, its outcome with its wall time, or "cpu" with the CPU time of its processes, of which each rank writes one.
@@ -54,4 +54,4 @@ def check(root, record):
 
 
 if __name__ == "__main__":
-    sys.exit(check(Path(__file__).parents[2], Path(sys.argv[1])))
+    sys.exit(check(Path(__file__).parents[3], Path(sys.argv[1])))

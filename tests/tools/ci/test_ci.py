@@ -38,10 +38,10 @@ def test_skips(): pytest.skip("needs a GPU")
 
 @pytest.mark.thorough
 def test_ci_runs_every_case_of_its_tiers_and_notices_a_step_or_a_file_that_is_missing(tmp_path, capsys):
-    for folder in "tests/startup", "tests/support":
+    for folder in "tests/tools/startup", "tests/support":
         shutil.copytree(ROOT / folder, tmp_path / folder)
     shutil.copy(ROOT / "tests/conftest.py", tmp_path / "tests")
-    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = tests tests/support")
+    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = tests tests/support tests/tools")
     (tmp_path / "tests/test_some.py").write_text(TESTS)
     record = tmp_path / "record"
 

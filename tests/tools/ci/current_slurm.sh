@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # current_slurm.sh COMMAND: run the command with Debian 13's SLURM first on PATH. It is unpacked into build/, once.
 set -eu
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 root=$PWD/build/slurm-trixie
 libraries=$root/usr/lib/x86_64-linux-gnu
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # finetune.sh VENV: install Transformers and its relatives into VENV-finetune, so that all other tests run without them.
 set -eu
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 base=$1
 venv=$base-finetune
 [ ! -e "$venv/.ready" ] || [ constraints.txt -nt "$venv/.ready" ] || exit 0

@@ -3,7 +3,7 @@
 ci() {
     beside static_checks quick_tests
     beside launches on_ranks
-    step .venv/bin/python tests/ci/ran.py "$TEST_RECORD"
+    step .venv/bin/python tests/tools/ci/ran.py "$TEST_RECORD"
 }
 
 static_checks() { step make check; }
@@ -18,8 +18,8 @@ library=(tests/{api,comm,compress,horovod,runtime,sgd,torch,tuning})
 
 launches() {
     bound_step 0 make test TIERS=thorough TESTS="${programs[*]}"
-    bound_step 0 tests/ci/suite.sh finetune
-    step tests/ci/suite.sh cluster
+    bound_step 0 tests/tools/ci/suite.sh finetune
+    step tests/tools/ci/suite.sh cluster
     step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages_between_hosts}.py \
         tests/cluster/test_launchers.py -k 'not test_launchers.py or lost_daemon or torchtitans'  # under Open MPI
     remaining_steps
@@ -35,9 +35,9 @@ remaining_steps() {  # the longest first, so that both lanes end at about the sa
     once make test TIERS=thorough ARGS="$(echo --ignore=tests/{cluster,train,programs,survive} "${programs[@]/#/--ignore=}" "${library[@]/#/--ignore=}")"
     once make test-gpu
     once make test TIERS=thorough TESTS="tests/programs tests/survive"
-    once tests/ci/suite.sh newest
-    once tests/ci/suite.sh numpy
-    once bash tests/ci/as_user.sh tests/testing tests/launch tests/jobs
+    once tests/tools/ci/suite.sh newest
+    once tests/tools/ci/suite.sh numpy
+    once bash tests/tools/ci/as_user.sh tests/testing tests/launch tests/jobs
 }
 
 unset PYTHONDONTWRITEBYTECODE  # or each start of ranks compiles all tests anew
@@ -81,10 +81,10 @@ compile_torch() {  # once, or else all ranks of the first training do so at the 
     "$1/bin/python" -c 'import sys, torch._dynamo, torch.distributed.fsdp; print(sys.version, "torch", torch.__version__)'
 }
 
-newest_packages() { step bash tests/ci/newest.sh --prepare && compile_torch .venv-newest; }
+newest_packages() { step bash tests/tools/ci/newest.sh --prepare && compile_torch .venv-newest; }
 pinned_packages() { step make venv && compile_torch .venv; }
 emulators() { step env PYTHON=.venv/bin/python tests/gpu/run.sh true; }
-other_packages() { step bash tests/ci/newest.sh && step bash tests/ci/finetune.sh .venv; }
+other_packages() { step bash tests/tools/ci/newest.sh && step bash tests/tools/ci/finetune.sh .venv; }
 
 set_up() {  # everything is installed before the first test runs
     beside newest_packages pinned_packages

@@ -28,8 +28,10 @@ def git(tree, *words):
 @pytest.fixture
 def tree(tmp_path):
     """A repository with the real scripts, whose steps do nothing."""
-    shutil.copytree(ROOT / "tests/ci", tmp_path / "tests/ci", ignore=shutil.ignore_patterns("*.py", "__pycache__"))
-    with open(tmp_path / "tests/ci/steps.sh", "a") as steps:
+    shutil.copytree(
+        ROOT / "tests/tools/ci", tmp_path / "tests/tools/ci", ignore=shutil.ignore_patterns("*.py", "__pycache__")
+    )
+    with open(tmp_path / "tests/tools/ci/steps.sh", "a") as steps:
         steps.write("compile_torch() { :; }\nci() { step make check; }\n")
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/python3").write_text(PYTHON)
@@ -46,7 +48,7 @@ def run(tree, *parts, **variables):
     (tree / "build/commands").unlink(missing_ok=True)
     env = {"PATH": f"{tree}/bin:{os.environ['PATH']}", **variables}
     # A background job, as one of CI's two lanes is, ignores SIGINT.
-    command = ["env", "--default-signal=INT", "bash", "tests/ci/all.sh", *parts]
+    command = ["env", "--default-signal=INT", "bash", "tests/tools/ci/all.sh", *parts]
     done = subprocess.run(command, cwd=tree, env=env, capture_output=True, text=True, timeout=HANG_S)
     to_run = re.search(r"== parts to run: (.*)", done.stdout)
     left = re.search(r"== parts left on this tree: (.*)\n\Z", done.stdout)

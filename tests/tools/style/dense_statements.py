@@ -1,7 +1,7 @@
 """Count the statements that compute several locals at once, and those with four or more decisions.
 
-    python tests/style/dense_statements.py           fail if there are more than LIMITS allows
-    python tests/style/dense_statements.py --list    also print each place
+    python tests/tools/style/dense_statements.py           fail if there are more than LIMITS allows
+    python tests/tools/style/dense_statements.py --list    also print each place
 
 A decision is a conditional expression, `and`, `or`, a comprehension or its filter, a lambda, or `:=`. Assignments to
 attributes do not count as packed: some must be one statement, so that a signal cannot come between them.
@@ -14,7 +14,7 @@ from pathlib import Path
 LIMITS = {"packed assignments": 0, "statements with four decisions": 5}
 """Lower them when the counts fall."""
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SIMPLE_STATEMENTS = (ast.Assign, ast.AugAssign, ast.AnnAssign, ast.Return, ast.Expr, ast.Raise, ast.Assert)
 
 

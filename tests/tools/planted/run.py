@@ -40,7 +40,7 @@ LIMIT_S = 1800  # of one file, whose tests have limits of their own
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("faults", nargs="*", help="their numbers, or words of their names or files; all if none")
-    parser.add_argument("--tree", type=Path, default=Path(__file__).parents[2], help="another checkout to be tested")
+    parser.add_argument("--tree", type=Path, default=Path(__file__).parents[3], help="another checkout to be tested")
     parser.add_argument("--sound", action="store_true", help="first run the files without a fault: they must pass")
     parser.add_argument("--waits", action="store_true", help="plant those of waits.py, on the emulated GPUs")
     given = parser.parse_args()
@@ -119,7 +119,7 @@ def first_failure(folder: Path, arguments: list[str], variables: dict[str, str])
     # Many faults hang, so the limit is short. The copy comes ahead of the installed package.
     env = {"TEST_HANG_SECONDS": "60"} | os.environ | variables | {"PYTHONPATH": str(folder / "src"), "PLANTED": mark}
     if not arguments[0].startswith("tests/gpu/"):  # the emulators need a server of their own
-        env |= FORKED | {"PYTHONPATH": f"{folder}/src{os.pathsep}{folder}/tests/startup"}
+        env |= FORKED | {"PYTHONPATH": f"{folder}/src{os.pathsep}{folder}/tests/tools/startup"}
     gpu = (
         ["env", "FAKECUDA_ORDER=late", f"PYTHON={sys.executable}", "tests/gpu/run.sh"]
         if arguments[0].startswith("tests/gpu/")
