@@ -26,6 +26,7 @@ import cpu
 import mpi4py
 import numpy
 import pytest
+import sample
 import tiers
 from limits import HANG_S
 from startup import fork_server
@@ -58,8 +59,10 @@ if not is_rank():  # a second of each, to import what none of them uses
     settings.load_profile("hpcdl")
 
 RECORD = None if is_rank() else os.environ.pop("TEST_RECORD", None)
+SAMPLE_SEED = None if is_rank() else os.environ.pop("TEST_SAMPLE", None)
 PROCESSES = cpu.Tree(int(os.environ.pop(cpu.ROOT, os.getpid())))
 LEFT_OUT = pytest.StashKey[int]()
+CASES_OF_CI = pytest.StashKey[set[str]]()
 SERVERS = ExitStack()
 
 
@@ -108,6 +111,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if tier[item] in wanted]
     if "quick" in wanted:
         config.stash[LEFT_OUT] = len(tier) - len(items)
+    config.stash[CASES_OF_CI] = {item.nodeid for item in tier if tier[item] != "exhaustive"}
+
+
+@pytest.hookimpl(specname="pytest_collection_modifyitems", trylast=True)
+def pytest_sample_exhaustive_cases(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep a covering sample of the exhaustive cases that -k and -m have left."""
+    if not SAMPLE_SEED:
+        return
+    in_ci = config.stash[CASES_OF_CI]
+    kept = in_ci | sample.covering({item.nodeid for item in items} - in_ci, in_ci, SAMPLE_SEED)
+    config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in kept])
+    items[:] = [item for item in items if item.nodeid in kept]
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

@@ -1,7 +1,8 @@
-"""The explorer and the fuzzer: a fixed, seeded sample of each in CI, and all of their cases in `make test-all`."""
+"""The explorer and the fuzzer: a fixed, seeded sample of each in CI, and all of their cases with `--all`."""
 
 import re
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ FOLDER = Path(__file__).parent
 SCENARIOS = re.findall(r"^def ([a-z]\w+)\(run\)", (FOLDER / "scenarios.py").read_text(), re.MULTILINE)
 DRIVING = r"torch/backend/(progress|p2p_work|work|futures|messages)|runtime/(plan|chain|fast_paths)|torch/calls|locks"
 """The files in which threads and interrupts meet."""
+PARTS = 8
+"""A scenario's stops are dealt out to so many cases."""
 
 
 def run(ranks, program, *arguments, nodes=""):
@@ -41,14 +44,16 @@ def explore_a_sample(kind, runs):
     assert sum(hit for hit, _ in found.values()) > len(names)
 
 
-def explore_whole(name, nodes):
-    for part in ("0/2", "1/2"):
-        hit, seen = explore([name], "--rounds", 2, "--part", part, nodes=nodes)[name]
-        assert hit > seen / 4  # which thread passes a stop depends on the scheduler: a busy machine hits about half
+def explore_a_part(name, nodes, part):
+    hit, seen = explore([name], "--rounds", 2, "--part", f"{part}/{PARTS}", nodes=nodes)[name]
+    assert hit > seen / 4  # which thread passes a stop depends on the scheduler: a busy machine hits about half
 
 
 SAMPLES = {kind: partial(explore_a_sample, kind, runs) for kind, runs in [("held", 15), ("interrupted", 30)]}
-WHOLE = {f"{name}-{nodes}": partial(explore_whole, name, nodes) for name in SCENARIOS for nodes in ("2", "1+1")}
+WHOLE = {
+    f"{name}-on {nodes}-{part}": partial(explore_a_part, name, nodes, part)
+    for name, nodes, part in product(SCENARIOS, ("2", "1+1"), range(PARTS))
+}
 
 
 @pytest.mark.exhaustive(but=[*SAMPLES])

@@ -5,6 +5,15 @@ set -u
 cd "$(dirname "$0")/../../.." || exit 1
 . tests/tools/ci/steps.sh
 
+# The seed of the covering sample of the exhaustive cases. With SEED=all every case runs.
+export TEST_SAMPLE=${SEED:-$(date +%G%V)}
+[[ $TEST_SAMPLE =~ ^([1-9][0-9]*|all)$ ]] || { echo "SEED is a positive number or all, not $SEED" >&2; exit 2; }
+[ "$TEST_SAMPLE" != all ] || TEST_SAMPLE=
+
+in_turn() {  # prints the argument whose turn it is, or all of them where nothing is sampled
+    if [ "$TEST_SAMPLE" ]; then echo "${@:TEST_SAMPLE % $# + 1:1}"; else echo "$@"; fi
+}
+
 bound_step() { step "${@:2}"; }  # unbound, for the races that need ranks to run at the same time
 
 lightning() {  # for the jobs that run it, and out of the other tests' sight
@@ -52,21 +61,21 @@ gpus() {  # another transport and order of kernels, for the tests that they can 
 }
 
 versions() {
-    step make torch-suite
-    step make torch-suite PYTHON=.venv-newest/bin/python
+    local venv
+    for venv in $(in_turn .venv .venv-newest); do step make torch-suite PYTHON="$venv/bin/python"; done
     step tests/tools/ci/suite.sh oldest
 }
 
 guests() {
     step make test-rdma
-    step tests/tools/ci/suite.sh cgroup
+    step tests/tools/ci/suite.sh cgroup ARGS="$(in_turn srun mpich openmpi)"
     step make test-arm
 }
 
 newcomer() {  # as root with an empty /dev/shm, since the doctor warns of what the killed jobs of other tests have left
     local alone=()
     [ "$UID" != 0 ] || alone=(unshare --mount sh -c 'mount -t tmpfs tmpfs /dev/shm && exec "$@"' sh)
-    step "${alone[@]}" .venv/bin/python tests/tools/ci/newcomer.py
+    step "${alone[@]}" .venv/bin/python tests/tools/ci/newcomer.py $(in_turn wheel conda)
 }
 
 parts=(ci newcomer ranks races launchers openmpi slurm gpus versions guests)
@@ -77,7 +86,7 @@ state() {  # a hash of the files that git does not ignore, committed or not, and
     [ -e .git ] || return
     rm -f "$index"
     tree=$(export GIT_INDEX_FILE=$index; git read-tree HEAD && git add --all && git write-tree) || return
-    echo "$tree $UID ${TESTS-}|${ARGS-}|${TIERS-}|${MPI-}|${PYTHON-}|${MPIEXEC-}|${PYTEST_ADDOPTS-}" | git hash-object --stdin
+    echo "$tree $UID ${SEED-}|${TESTS-}|${ARGS-}|${TIERS-}|${MPI-}|${PYTHON-}|${MPIEXEC-}|${PYTEST_ADDOPTS-}" | git hash-object --stdin
 }
 
 parts_left() {
@@ -116,6 +125,7 @@ trap 'wait; exit 130' INT  # else Ctrl-C would only fail one step
 [ $# -gt 0 ] || set -- $(parts_left)
 [ $# -gt 0 ] || exit 0
 echo "== parts to run: $*"
+echo "== the same cases again: make test-all SEED=${TEST_SAMPLE:-all}"
 set_up && step make venv MPI=openmpi || exit 1
 for part; do run_part "$part"; done
 report

@@ -2,6 +2,7 @@
 
 That is an ordinary user, with a fresh clone whose path has a space, and PyPI's own torch, which brings NVIDIA's wheels.
 A command must succeed, print what the README shows, and not warn. It takes about 12 GB of disk.
+After the clone it tries the INSTALLATIONS that the arguments name, or all of them.
 """
 
 import os
@@ -124,23 +125,33 @@ def outside_the_clone(user, activate, archive, extras):
     type_there("pip install --quiet --no-deps mlxtend && mpiexec -n 2 hpcdl train --epochs 1", r"(?m)^ +1/1 ")
 
 
+def from_a_wheel(user):
+    user.type("python3 -m venv ~/pip")
+    outside_the_clone(user, ". ~/pip/bin/activate", "whl", "mpich,train")
+    on_gpus(user, "PYTHON=$HOME/pip/bin/python MPIEXEC=$HOME/pip/bin/mpiexec")  # beside the newest torch
+    user.type("rm -r ~/pip")
+
+
+def from_source_under_conda(user):
+    if not shutil.which("micromamba"):
+        print("There is no micromamba, so conda-forge's Python and Open MPI were not tried")
+        return
+    user.type("micromamba create -qy --prefix ~/conda --override-channels -c conda-forge python pip openmpi")
+    outside_the_clone(user, f"export PATH=~/conda/bin:$PATH {OVER_UCX}", "tar.gz", "train")
+
+
+INSTALLATIONS = {"wheel": from_a_wheel, "conda": from_source_under_conda}
+
+
 def main():
+    installations = [INSTALLATIONS[name] for name in sys.argv[1:] or INSTALLATIONS]
     with tempfile.TemporaryDirectory(prefix="hpcdl-newcomer-") as home:
         user = Newcomer(Path(home))
         provide_python(user)
         in_the_clone(user)
         user.type(".venv/bin/pip install --quiet build && .venv/bin/python -m build >/dev/null && rm -r .venv")
-
-        user.type("python3 -m venv ~/pip")
-        outside_the_clone(user, ". ~/pip/bin/activate", "whl", "mpich,train")
-        on_gpus(user, "PYTHON=$HOME/pip/bin/python MPIEXEC=$HOME/pip/bin/mpiexec")  # beside the newest torch
-        user.type("rm -r ~/pip")
-
-        if shutil.which("micromamba"):
-            user.type("micromamba create -qy --prefix ~/conda --override-channels -c conda-forge python pip openmpi")
-            outside_the_clone(user, f"export PATH=~/conda/bin:$PATH {OVER_UCX}", "tar.gz", "train")
-        else:
-            print("There is no micromamba, so conda-forge's Python and Open MPI were not tried")
+        for install_and_use in installations:
+            install_and_use(user)
     return "\n".join(["What a newcomer would meet:", *user.failures]) if user.failures else 0
 
 

@@ -114,3 +114,12 @@ def test_without_git_no_part_is_skipped(tree):
     shutil.rmtree(tree / ".git")
     status, parts, left = run(tree)
     assert status == 0 and "ci" in parts and left == parts
+
+
+def test_the_launchers_of_the_guest_take_turns_unless_all_cases_are_asked_for(tree):
+    def launchers(seed):
+        run(tree, "guests", SEED=seed)
+        return next(each for each in commands(tree) if "cgroup" in each).partition("ARGS=")[2].split()
+
+    assert sorted(name for seed in "123" for name in launchers(seed)) == sorted(launchers("all"))
+    assert len(launchers("all")) == 3

@@ -36,13 +36,33 @@ def test_skips(): pytest.skip("needs a GPU")
 """
 
 
-@pytest.mark.thorough
-def test_ci_runs_every_case_of_its_tiers_and_notices_a_step_or_a_file_that_is_missing(tmp_path, capsys):
+def make_project(tmp_path):
+    """Write TESTS beside the real conftest.py."""
     for folder in "tests/tools/startup", "tests/support":
         shutil.copytree(ROOT / folder, tmp_path / folder)
     shutil.copy(ROOT / "tests/conftest.py", tmp_path / "tests")
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = tests tests/support tests/tools")
     (tmp_path / "tests/test_some.py").write_text(TESTS)
+
+
+@pytest.mark.thorough
+def test_the_sample_is_drawn_from_the_exhaustive_cases_that_are_selected(tmp_path):
+    make_project(tmp_path)
+
+    def selected(seed, *options):
+        env = os.environ | {"TEST_SAMPLE": seed, "PYTEST_ADDOPTS": ""}
+        command = [sys.executable, "-m", "pytest", "--all", "--collect-only", "-q", *options]
+        printed = subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=HANG_S)
+        return {line.rpartition("::test_")[2] for line in printed.splitlines() if "::" in line}
+
+    left_out = selected("") - selected("1")
+    assert sorted(case[:-3] for case in left_out) == ["first_case", "only_exhaustive"]
+    assert selected("1", "-k", " or ".join(left_out)) == left_out
+
+
+@pytest.mark.thorough
+def test_ci_runs_every_case_of_its_tiers_and_notices_a_step_or_a_file_that_is_missing(tmp_path, capsys):
+    make_project(tmp_path)
     record = tmp_path / "record"
 
     def step(*options):
