@@ -56,5 +56,5 @@ def test_a_study_of_failed_ranks_runs_under_open_mpi(commands):
 
 def test_nothing_is_installed_for_a_python_of_ones_own(commands, monkeypatch):
     monkeypatch.setenv("PYTHON", "python3")
-    runner.main("chat")
-    assert commands == ["python3 benchmarks/training/chat/run.py"]
+    runner.main("buckets")
+    assert commands == ["python3 benchmarks/training/buckets/run.py"]
