@@ -30,6 +30,7 @@ from benchmarks.speed.standard.report import MIB, MPIS, wrapped
 from hpcdl.tuning.units import show_bytes
 
 Entry = Mapping[str, Any]
+CODING = "../../docs/collectives/algorithms.md#lossless-coding"
 SMALL = 16 << 10
 SUMMARY = ("geometric mean", "cells slower", "worst")
 MARGIN = 1.1
@@ -285,7 +286,7 @@ def coded(entries: Sequence[Entry]) -> Iterator[str]:
             if (cells := [cell for cell in entry["results"] if cell.get("coded")])
         ]
         yield wrapped(
-            "A slow spell of the machine can turn [the lossless code](coding.md) on, which costs time on so fast a "
+            f"A slow spell of the machine can turn [the lossless code]({CODING}) on, which costs time on so fast a "
             f"link. Between 2 hosts of 1 rank it was on in these cells: {'; '.join(launches) or 'none'}."
         )
 
@@ -316,7 +317,7 @@ def long_calls(entries: Sequence[Entry]) -> Iterator[str]:
         yield "## Long calls at 1 Gbit/s"
         yield wrapped(
             f"The default algorithm against MPI's own call, between hosts that send 1 Gbit/s ({congestion(found)}). "
-            "In brackets are the milliseconds of hpcdl and of MPI. Sums use [lossless compression](coding.md) where it "
+            f"In brackets are the milliseconds of hpcdl and of MPI. Sums use [lossless compression]({CODING}) where it "
             "pays. The counts of `allgatherv` change at every call, from half to one and a half times an even share."
         )
         lines = ([*case, *(row.get(mpi, "-") for mpi in MPIS)] for case, row in rows.items())
