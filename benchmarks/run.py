@@ -18,16 +18,7 @@ GROUPS = {
 NAMES = {"collectives": "speed"}
 """The folders whose study has another name."""
 
-UNDER_ONE_MPI = {
-    "calibrate",
-    "compression",
-    "federated",
-    "large-batch",
-    "recommended",
-    "scale",
-    "sgd-variants",
-    "slow-links",
-}
+UNDER_ONE_MPI = {"calibrate", "compression", "federated", "large-batch", "recommended", "scale", "sgd-variants"}
 UNDER_OPEN_MPI = {"survive-cost", "survive-soak"}
 IN_THE_OVERVIEW = {"racks", "speed", "steps", "torchrun", "wide"}
 """The studies from whose results overview.py makes the README's table and overview.md."""
