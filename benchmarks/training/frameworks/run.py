@@ -1,4 +1,9 @@
-"""Unchanged frameworks over gloo and over hpcdl: `make bench NAME=frameworks` writes frameworks.md."""
+"""Whether unchanged frameworks train the same weights over gloo and over hpcdl: make bench NAME=frameworks
+
+Each program of programs.py takes six steps under hpcdl run, and some also under their own launchers, without and with
+HPCDL_REPLACE_GLOO=1. Four ranks add in another order than gloo does, so their weights may differ by rounding.
+Lightning starts its workers itself. Accelerate starts several only with --multi_gpu; its program keeps them on the CPU.
+"""
 
 from __future__ import annotations
 
@@ -36,25 +41,6 @@ LAUNCHERS = {
     "Accelerate": "accelerate launch --multi_gpu --num_processes {ranks}",
 }
 PACKAGES = ("torch", "mpich", "lightning", "transformers", "accelerate", "pytorch-ignite", "deepspeed")
-HEAD = """\
-# Frameworks over gloo and over hpcdl
-
-Written by `make bench NAME=frameworks` at commit {commit}, on {cores} cores with {versions}.
-
-Each run of [programs.py](../training/frameworks/programs.py) has 10 million parameters, and is started by
-`mpiexec -n N python -m hpcdl.run --backend gloo|hpcdl`. Nothing else is changed. Weights are compared after six
-steps; four ranks add in another order than gloo does. For times, see [under torchrun](torchrun.md).
-
-| framework | ranks | weights differ by |
-|---|---|---|"""
-OWN_HEAD = """
-## By their own launchers
-
-The same programs, without and with `HPCDL_REPLACE_GLOO=1`. Lightning starts its workers itself. Accelerate starts
-several processes only with `--multi_gpu`, and the program keeps them on the CPU.
-
-| framework | ranks | started by | weights differ by |
-|---|---|---|---|"""
 
 
 def by_hpcdl_run(name: str, ranks: int, backend: str, folder: str, env: dict[str, str]) -> Any:
@@ -92,25 +78,16 @@ def difference(start: Callable[..., Any], name: str, ranks: int) -> str:
     return f"{(ours - gloo).abs().max():.1g}"
 
 
-def own_launchers() -> list[str]:
-    """The lines of the second table."""
-    lines = [OWN_HEAD]
+def main() -> None:
+    """Train, and print a table."""
+    versions = ", ".join(f"{each} {version(each)}" for each in PACKAGES)
+    print(f"At commit {commit()}, on {os.cpu_count()} cores with {versions}.\n")
+    print("| framework | ranks | started by | weights differ by |\n|---|---|---|---|")
+    for ranks, name in product((2, 4), PROGRAMS):
+        print(f"| {name} | {ranks} | hpcdl run | {difference(by_hpcdl_run, name, ranks)} |", flush=True)
     for ranks, name in product((2, 4), LAUNCHERS):
         launcher = LAUNCHERS[name].format(ranks=ranks)
-        lines.append(f"| {name} | {ranks} | `{launcher}` | {difference(by_own_launcher, name, ranks)} |")
-        print(lines[-1], flush=True)
-    return lines
-
-
-def main() -> None:
-    """Train, and write the page."""
-    versions = ", ".join(f"{each} {version(each)}" for each in PACKAGES)
-    lines = [HEAD.format(commit=commit(), cores=os.cpu_count(), versions=versions)]
-    for ranks, name in product((2, 4), PROGRAMS):
-        lines.append(f"| {name} | {ranks} | {difference(by_hpcdl_run, name, ranks)} |")
-        print(lines[-1], flush=True)
-    remarks = (HERE / "template.md").read_text()
-    (HERE.parents[1] / "results" / "frameworks.md").write_text("\n".join([*lines, *own_launchers(), "", remarks]))
+        print(f"| {name} | {ranks} | {launcher} | {difference(by_own_launcher, name, ranks)} |", flush=True)
 
 
 if __name__ == "__main__":
