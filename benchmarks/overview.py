@@ -17,12 +17,11 @@ from typing import Any, NamedTuple
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.bars import BLUE, ORANGE, bars, svg, text
-from benchmarks.reporting import SUMMARY_HEAD, congestion, show_mean, table
+from benchmarks.reporting import MPIS, SUMMARY_HEAD, congestion, show_mean, table
 from benchmarks.speed.collectives import report as speed
 from benchmarks.speed.collectives.picture import show_ratio
 from benchmarks.speed.collectives.report import Entry, of, sizes_of
 from benchmarks.speed.collectives.rows import LONG_BYTES
-from benchmarks.speed.standard.report import MPIS
 from benchmarks.speed.wide import report as wide
 from benchmarks.training.steps import run as steps
 from benchmarks.training.torchrun import report as torchrun

@@ -6,11 +6,13 @@ import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import geometric_mean
+from textwrap import fill
 from typing import Any
 
 import hpcdl
 
 HERE = Path(__file__).parent
+MPIS = {"mpich": "MPICH", "openmpi": "Open MPI", "impi": "Intel MPI"}
 SUMMARY_HEAD = ("hpcdl's time / the other's", "one node of 2 ranks", "two nodes of 1 rank", "two nodes of 2 ranks")
 
 Summary = Mapping[str, Sequence[Sequence[float]]]
@@ -30,6 +32,11 @@ def commit() -> str:
 def congestion(entries: Iterable[Mapping[str, Any]]) -> str:
     """Name the TCP congestion control under which these entries were measured between hosts."""
     return " and ".join(sorted({entry.get("congestion", "unknown").upper() for entry in entries}))
+
+
+def wrapped(text: str) -> str:
+    """Return a paragraph in lines of 120 characters."""
+    return fill(text, 120, break_on_hyphens=False, break_long_words=False)
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

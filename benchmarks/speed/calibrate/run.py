@@ -21,8 +21,8 @@ sys.path.append(str(Path(__file__).resolve().parents[3] / "tests"))
 
 from cluster.hosts import Hosts, missing
 
+from benchmarks import launching
 from benchmarks.reporting import commit
-from benchmarks.speed.standard import run as standard  # which puts the folder of tests on the path
 from hpcdl.cli.arguments import count
 from hpcdl.collectives import Link
 from hpcdl.tuning.choice import choose_for
@@ -202,7 +202,7 @@ def report(results: Sequence[tuple[Place, dict[str, Any] | str]]) -> str:
     """prediction.md."""
     every = [(place, found, list(cases(place, found))) for place, found in results if not isinstance(found, str)]
     header = every[0][1]["header"]["mpi"] if every else ""
-    machine = f"{standard.machine()}; {header}; commit {commit()}, {time.strftime('%Y-%m-%d')}."
+    machine = f"{launching.machine()}; {header}; commit {commit()}, {time.strftime('%Y-%m-%d')}."
     parts = [OPENING.format(machine=machine)]
     parts += [f"{place.title}: not measured: {found}" for place, found in results if isinstance(found, str)]
     parts += [REMARKS, "## What auto chooses\n", choices([(place, case) for place, _, mine in every for case in mine])]
@@ -263,18 +263,18 @@ def found_at(place: Place, passes: int) -> dict[str, Any] | str:
     limit = 60 + 60 * passes
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder) / "found.json"
-        python = standard.ROOT / standard.FOLDERS["mpich"] / "bin" / "python"
+        python = launching.ROOT / launching.FOLDERS["mpich"] / "bin" / "python"
         python = python if python.exists() else Path(sys.executable)
         words = [str(python), str(Path(__file__).resolve()), "--passes", str(passes), "--measure", str(output)]
         if len(place.sizes) == 1:
             line = [str(python.with_name("mpiexec")), "-n", str(sum(place.sizes)), *words]
-            problem = standard.run(line, standard.variables("mpich"), limit)
+            problem = launching.run(line, launching.variables("mpich"), limit)
         elif problem := missing():
             return problem
         else:
             with Hosts(len(place.sizes), place.rate, place.delay_s, both_ways=True) as hosts:
                 line = hosts.mpiexec("mpich", python.parent, place.sizes[0], words)
-                problem = standard.run(line, standard.variables("mpich"), limit)
+                problem = launching.run(line, launching.variables("mpich"), limit)
         return problem or dict(json.loads(output.read_text()))
 
 
@@ -286,7 +286,7 @@ def main() -> None:
         "--passes", type=count, default=3, help="how often the links and then the all-reduces are timed (%(default)s)"
     )
     option("--keep", type=Path, metavar="FILE", help="the raw numbers: written, or read if the file is there")
-    option("--output", type=Path, default=standard.RESULTS / "prediction.md", metavar="FILE", help="(%(default)s)")
+    option("--output", type=Path, default=launching.RESULTS / "prediction.md", metavar="FILE", help="(%(default)s)")
     option("--measure", type=Path, metavar="FILE", help=argparse.SUPPRESS)  # the ranks' side
     arguments = parser.parse_args()
     if arguments.measure:

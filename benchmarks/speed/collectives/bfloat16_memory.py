@@ -21,8 +21,8 @@ sys.path.append(str(Path(__file__).resolve().parents[3]))
 
 from benchmarks.speed.collectives.data import fill, matches, pattern, summed
 from benchmarks.speed.collectives.output import save
+from benchmarks.speed.collectives.peak_memory import growth
 from benchmarks.speed.collectives.timing import require
-from benchmarks.speed.standard.peak_memory import growth
 from hpcdl.cli.arguments import parse_bytes
 from hpcdl.tuning.units import show_bytes
 

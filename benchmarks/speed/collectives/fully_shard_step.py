@@ -7,11 +7,17 @@ optimiser, and fills the output of each collective by a local copy. The three ta
 from __future__ import annotations
 
 import argparse
+import os
+import random
 import sys
+import tempfile
 from collections.abc import Callable, Sequence
+from datetime import timedelta
+from itertools import pairwise
 from operator import sub
 from pathlib import Path
 from statistics import median
+from time import perf_counter
 
 import torch
 import torch.distributed as dist
@@ -25,7 +31,38 @@ sys.path.append(str(Path(__file__).resolve().parents[3]))
 
 from benchmarks.speed.collectives.output import save
 from benchmarks.speed.collectives.timing import require
-from benchmarks.speed.standard.torch_backend import BATCH, WIDTHS, in_turns, network, start_process_group
+
+BATCH, WIDTHS = 64, (784, 2048, 2048, 2048, 10)
+
+
+def network() -> nn.Module:
+    """10 million parameters in 4 layers."""
+    layers: list[nn.Module] = []
+    for before, after in pairwise(WIDTHS):
+        layers += [nn.Linear(before, after), nn.ReLU()]
+    return nn.Sequential(*layers[:-1])
+
+
+def in_turns(comm: MPI.Intracomm, ways: dict[str, Callable[[], object]], rounds: int) -> dict[str, list[float]]:
+    """Microseconds of a call of each way in each round, of the slowest rank."""
+    times: dict[str, list[float]] = {name: [] for name in ways}
+    for number in range(-3, rounds):
+        # The same on all ranks, and no way always behind the same other, whose threads may still be at work.
+        for name in random.Random(number).sample(list(ways), len(ways)):
+            comm.Barrier()
+            began = perf_counter()
+            ways[name]()
+            took_us = comm.allreduce(1e6 * (perf_counter() - began), op=MPI.MAX)
+            if number >= 0:
+                times[name].append(took_us)
+    return times
+
+
+def start_process_group(comm: MPI.Intracomm) -> None:
+    """Make hpcdl the default process group, with a store that gloo can use too."""
+    folder = comm.bcast(tempfile.mkdtemp(prefix="hpcdl-bench-") if comm.rank == 0 else None)
+    store = dist.FileStore(os.path.join(folder, "store"), comm.size)
+    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=300))
 
 
 def sharded(name: str, group: dist.ProcessGroup) -> nn.Module:

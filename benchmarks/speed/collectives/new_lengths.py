@@ -20,8 +20,8 @@ import hpcdl
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
 from benchmarks.speed.collectives.output import save
+from benchmarks.speed.collectives.peak_memory import status_bytes
 from benchmarks.speed.collectives.timing import require
-from benchmarks.speed.standard.peak_memory import status_bytes
 
 SMALL = 1024  # the longest timed array, in float32
 BLOCK = 32  # calls between two readings of the clock

@@ -11,7 +11,7 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.reporting import Summary, congestion, summary_table
+from benchmarks.reporting import MPIS, Summary, congestion, summary_table, wrapped
 from benchmarks.speed.collectives.picture import Band, Cells, show_ratio
 from benchmarks.speed.collectives.rows import (
     FABRIC_RUNS,
@@ -26,11 +26,11 @@ from benchmarks.speed.collectives.rows import (
     WITH_OUT,
 )
 from benchmarks.speed.scale.run import sizes_of
-from benchmarks.speed.standard.report import MIB, MPIS, wrapped
 from hpcdl.tuning.units import show_bytes
 
 Entry = Mapping[str, Any]
 CODING = "../../docs/collectives/algorithms.md#lossless-coding"
+MIB = 1 << 20
 SMALL = 16 << 10
 SUMMARY = ("geometric mean", "cells slower", "worst")
 MARGIN = 1.1

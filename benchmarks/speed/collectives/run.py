@@ -20,23 +20,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests"))
 
-from benchmarks.reporting import commit
+from cluster.hosts import CONGESTION, missing
+
+from benchmarks.launching import BENCHMARKS, FOLDERS, ROOT, Measurement, machine, on_all_ranks
+from benchmarks.reporting import MPIS, commit
 from benchmarks.speed.collectives.picture import draw
 from benchmarks.speed.collectives.report import against_release, between_hosts, of, on_fabric, page
 from benchmarks.speed.collectives.rows import FABRIC, FABRIC_RUNS, HOSTS, MAP, STAND_IN
 from benchmarks.speed.scale.run import sizes_of
-from benchmarks.speed.standard.report import MPIS
-from benchmarks.speed.standard.run import (
-    BENCHMARKS,
-    CONGESTION,
-    FOLDERS,
-    ROOT,
-    Measurement,
-    machine,
-    missing,
-    on_all_ranks,
-)
 
 RELEASE = "b8bc976"
 PARTS = ("map", "counts", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts", "counts_hosts")
@@ -155,9 +148,8 @@ def measure(job: Job, map_options: Sequence[str], scratch: Path) -> dict[str, An
         variables = {"PYTHONPATH": str(source)} | ({"HPCDL_KERNEL": "0"} if job.code == "no kernel" else {})
         variables["MPI4PY_RC_THREAD_LEVEL"] = job.thread_level
         variables |= AS_FABRIC if job.variant.startswith(STAND_IN) else {}
-        kind = "network" if job.is_on_hosts else job.part
         words = [str(Path(__file__).resolve().with_name(program)), *arguments]
-        measurement = Measurement(kind, job.mpi, job.ranks, words, job.variant)
+        measurement = Measurement(job.is_on_hosts, job.mpi, job.ranks, words, job.variant)
         problem, found = on_all_ranks(measurement, ROOT / FOLDERS[job.mpi] / "bin", variables)
         if not problem and not all(Path(file).is_relative_to(source) for file in found.pop("sources")):
             problem = "a rank imported another copy of hpcdl than the one to be measured"

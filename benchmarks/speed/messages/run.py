@@ -12,8 +12,8 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
+from benchmarks.launching import FOLDERS, RESULTS, ROOT, machine, variables
 from benchmarks.reporting import commit, table
-from benchmarks.speed.standard.run import FOLDERS, RESULTS, ROOT, machine, variables
 from hpcdl.tuning.units import show_bytes
 
 HERE = Path(__file__).resolve().parent

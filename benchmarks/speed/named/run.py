@@ -18,11 +18,10 @@ from unittest.mock import patch
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.reporting import congestion, table
+from benchmarks.reporting import MPIS, congestion, table
 from benchmarks.speed.collectives.run import LAYOUTS, Job, measure, unavailable
 from benchmarks.speed.named.rounds import calls, nodes_of, rounds
 from benchmarks.speed.scale.run import sizes_of
-from benchmarks.speed.standard.report import MPIS
 from hpcdl.tuning.units import show_bytes
 
 HERE = Path(__file__).resolve().parent

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.reporting import Summary, show_mean, summary_table, table
-from benchmarks.speed.standard.report import MPIS
+from benchmarks.reporting import MPIS, Summary, show_mean, summary_table, table
 
 HERE = Path(__file__).resolve().parent
 GROUPS = {

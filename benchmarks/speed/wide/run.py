@@ -16,8 +16,8 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
+from benchmarks.launching import FOLDERS, RESULTS, ROOT, machine, variables
 from benchmarks.reporting import commit
-from benchmarks.speed.standard.run import FOLDERS, RESULTS, ROOT, machine, variables
 from benchmarks.speed.wide import commands, report
 from benchmarks.speed.wide.report import GROUPS, HERE, Cell
 

@@ -23,7 +23,7 @@ import hpcdl.torch
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.speed.standard.step_overhead import IMAGE, mlp, stepper
+from benchmarks.techniques.compression.network import IMAGE, mlp, stepper
 from hpcdl.cli.bench import surroundings
 from hpcdl.comm.channel import channel
 from hpcdl.compress import DGC, Compression, Half, Method, OneBit, PowerSGD, TopK

@@ -26,7 +26,7 @@ from tempfile import TemporaryDirectory
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.speed.standard import run as standard
+from benchmarks import launching
 from benchmarks.techniques.survive_soak.run import ulfm
 
 RANKS = (1, 2, 3, 4, 5, 7, 8)
@@ -47,11 +47,11 @@ sys.exit(any([main(["train", "--epochs", "3", *words.split()]) for words in sys.
 
 def run(ranks: int, *words: str, mpi: str = "mpich") -> str:
     """What Python prints on so many ranks."""
-    programs = standard.ROOT / standard.FOLDERS[mpi] / "bin"
+    programs = launching.ROOT / launching.FOLDERS[mpi] / "bin"
     options = [*ulfm(), "--prtemca", "state_base_recoverable", "1"] if "--survive" in words else []
     line = [str(programs / "mpiexec"), *options, "-n", str(ranks), str(programs / "python"), *words]
-    variables = os.environ | standard.variables(mpi) | {"OMPI_MCA_mpi_yield_when_idle": "1"}
-    done = subprocess.run(line, env=variables, cwd=standard.ROOT, capture_output=True, text=True, timeout=LIMIT_S)
+    variables = os.environ | launching.variables(mpi) | {"OMPI_MCA_mpi_yield_when_idle": "1"}
+    done = subprocess.run(line, env=variables, cwd=launching.ROOT, capture_output=True, text=True, timeout=LIMIT_S)
     if done.returncode:
         sys.exit(f"run.py: {line}: {done.stdout}{done.stderr}")
     return done.stdout
@@ -148,7 +148,7 @@ def figure() -> None:
         above.legend()
         below.set_yscale("symlog", linthresh=1e-8)
         below.set(xlabel="step", ylabel="difference from 1 rank", ylim=(-5e-9, 1), yticks=[0, 1e-6, 1e-4, 1e-2, 1])
-    drawn.savefig(standard.ROOT / "benchmarks/results/one-result.svg", metadata={"Date": None, "Creator": None})
+    drawn.savefig(launching.ROOT / "benchmarks/results/one-result.svg", metadata={"Date": None, "Creator": None})
 
 
 def main() -> None:

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple, get_args
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.speed.standard import run as standard
+from benchmarks import launching
 from benchmarks.techniques.survive_soak.run import across, python
 from hpcdl.cli.bench import surroundings
 
-sys.path.append(str(standard.ROOT / "tests"))
+sys.path.append(str(launching.ROOT / "tests"))
 
 from cluster.hosts import Hosts, missing
 
@@ -145,7 +145,7 @@ def main() -> None:
             output = Path(folder) / "found.json"
             words = [python(), Path(__file__).resolve(), "--seconds", arguments.seconds, "--measure", output]
             line = hosts.mpiexec("openmpi", python().parent, per_host, [*map(str, words)], extra=across())
-            if problem := standard.run(line, standard.variables("openmpi"), 60 + 3 * arguments.seconds):
+            if problem := launching.run(line, launching.variables("openmpi"), 60 + 3 * arguments.seconds):
                 sys.exit(f"{HOSTS} hosts with {per_host} ranks each: {problem}")
             found = json.loads(output.read_text())
         for row in rows(found, per_host):
@@ -154,7 +154,7 @@ def main() -> None:
                 dear.append(row)
     header, often = found["header"], len(found["ways"][f"{PLAIN} ring"]["s"])
     print(f"\n{HOSTS} hosts, {RATE}, {SIZE_BYTES >> 20} MiB of float32; medians of {often} and more rounds")
-    print(f"{header['date']}, {header['mpi']}, {header['versions']}, {standard.machine()}")
+    print(f"{header['date']}, {header['mpi']}, {header['versions']}, {launching.machine()}")
     for row in dear:
         print(f"more than {row.bar}: {row}")
     sys.exit(bool(dear))

@@ -30,9 +30,9 @@ from typing import Any, NamedTuple, TextIO
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.speed.standard import run as standard
+from benchmarks import launching
 
-sys.path.append(str(standard.ROOT / "tests"))
+sys.path.append(str(launching.ROOT / "tests"))
 
 from cluster.hosts import Hosts, missing
 
@@ -247,7 +247,7 @@ class Played(NamedTuple):
 def python() -> Path:
     """The one whose MPI is Open MPI."""
     beside = Path(sys.executable).with_name("ompi_info")
-    return Path(sys.executable) if beside.exists() else standard.ROOT / standard.FOLDERS["openmpi"] / "bin" / "python"
+    return Path(sys.executable) if beside.exists() else launching.ROOT / launching.FOLDERS["openmpi"] / "bin" / "python"
 
 
 def ulfm(detector_s: float = 0) -> list[str]:
@@ -343,14 +343,14 @@ def job(
         process = subprocess.Popen(
             line([str(python()), str(Path(__file__).resolve()), "--play", name]),
             env=os.environ
-            | standard.variables("openmpi")
+            | launching.variables("openmpi")
             | {"OMPI_MCA_mpi_yield_when_idle": "1", "HPCDL_BENCH_RUN": mark},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-        after.callback(standard.end, process, f"HPCDL_BENCH_RUN={mark}", began)
+        after.callback(launching.end, process, f"HPCDL_BENCH_RUN={mark}", began)
         problem = "" if attended(process, plan[0][0], folder, pull, limit_s) else f"still running after {limit_s:g} s"
         output.seek(0)
         said = output.read().decode(errors="replace").replace("\0", "").strip()[-4000:]

@@ -13,11 +13,19 @@ from statistics import median, quantiles
 from typing import Any, NamedTuple
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parents[2]))
+sys.path += [str(HERE.parents[2]), str(HERE.parents[2] / "tests")]
 
-from benchmarks.reporting import Summary, commit, congestion, summary_table, table  # noqa: E402
-from benchmarks.speed.standard.report import MPIS  # noqa: E402
-from benchmarks.speed.standard.run import CONGESTION, FOLDERS, ROOT, Hosts, machine, missing  # noqa: E402
+from cluster.hosts import CONGESTION, Hosts, missing  # noqa: E402
+
+from benchmarks.launching import FOLDERS, ROOT, machine  # noqa: E402
+from benchmarks.reporting import (  # noqa: E402
+    MPIS,
+    Summary,
+    commit,
+    congestion,
+    summary_table,
+    table,
+)
 
 GLOO = {"MASTER_ADDR": "10.77.0.1", "MASTER_PORT": "29611", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
 TOLERANCE = 1e-2

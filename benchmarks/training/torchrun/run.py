@@ -24,8 +24,8 @@ sys.path += [str(ROOT), str(ROOT / "tests")]
 
 from cluster.hosts import ADDRESSES, CONGESTION, Hosts  # noqa: E402
 
+from benchmarks.launching import machine  # noqa: E402
 from benchmarks.reporting import commit  # noqa: E402
-from benchmarks.speed.standard.run import machine  # noqa: E402
 from benchmarks.training.torchrun.report import page  # noqa: E402
 
 STARTS, SIZES, LIMIT_S = 5, {"1 MiB": 1 << 20, "16 MiB": 1 << 24}, 600
