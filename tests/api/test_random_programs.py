@@ -10,6 +10,7 @@ thorough = pytest.mark.thorough
 exhaustive = pytest.mark.exhaustive
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "seeds", "variables"),
     [

@@ -40,6 +40,7 @@ def test_a_loss_is_drawn_counted_and_named():
     assert re.findall(r"M(\d+)", lost) == [str(overview.x_of(2))]
 
 
+@pytest.mark.thorough
 def test_the_picture_is_that_of_the_results():
     drawn, stored = overview.picture(overview.panels()), (overview.RESULTS / "overview.svg").read_text()
     assert stored == drawn, "python benchmarks/overview.py"

@@ -50,6 +50,7 @@ def pair():
         yield processes
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("second", "mib"), [(SHARED, 16), ("data = mapped(8, 24)", 24), (PRIVATE, 32)])
 def test_shared_pages_count_once_and_private_copies_again(pair, second, mib):
     pids = [each.pid for each in pair]

@@ -48,6 +48,7 @@ def test_what_cannot_serve_is_left_out_and_each_row_says_what_it_measured(comman
     assert all(row.items() >= (context | {"emulated": "False"}).items() for row in rows)
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(2)
 def test_a_function_that_differs_between_the_ranks_is_left_out(command, comm, folder):
     if comm.rank == 0:
@@ -147,6 +148,7 @@ def test_results_of_earlier_releases_join(joined, tmp_path):
     ]
 
 
+@pytest.mark.thorough
 def test_what_cannot_be_joined_is_refused(joined, tmp_path):
     save(tmp_path / "a.json", 2)
     save(tmp_path / "a.table", 2)

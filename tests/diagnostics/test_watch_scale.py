@@ -311,6 +311,7 @@ def test_one_rank_reports_a_stall_whichever_hosts_are_down(job, black_hole, conn
     assert connections.count(job.peers[29].port) == 1
 
 
+@pytest.mark.thorough
 def test_ranks_that_all_time_out_share_one_survey(job, connections):
     job = job(70, per_host=7)
     reports = side_by_side(lambda rank: job.watches[rank].survey(job.channels[rank], ("0.1", 1, 0)), range(70))

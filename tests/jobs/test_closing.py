@@ -84,7 +84,7 @@ ENDINGS = {
 }
 
 
-@pytest.mark.thorough(but="limit")
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", ENDINGS)
 def test_a_chain_goes_on_only_at_the_limit_and_its_log_says_so(tmp_path, case):
     launch, reason, status, line = ENDINGS[case]

@@ -107,6 +107,7 @@ def test_lines_around_the_command_give_the_status_and_log_of_plain_bash(tmp_path
     assert not ours.leftovers
 
 
+@pytest.mark.thorough
 @pytest.mark.exhaustive(but="tee")
 @pytest.mark.parametrize(
     "line", ["@ 2>&1 | tee out", "@ &\nwait $!", 'f() { @; }\nf "$@"'], ids=["tee", "&", "function"]

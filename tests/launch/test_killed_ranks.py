@@ -25,7 +25,7 @@ time.sleep(9999)
 DEATHS = {"SIGKILL": "signal.raise_signal(9)", "SIGSEGV": "ctypes.string_at(0)", "SIGABRT": "os.abort()"}
 
 
-@pytest.mark.thorough(but="SIGKILL-hpcdl")
+@pytest.mark.thorough
 @pytest.mark.parametrize("launcher", ["hpcdl", "mpiexec"])
 @pytest.mark.parametrize("name", DEATHS)
 def test_only_the_killed_rank_is_named_with_its_signal(name, launcher):

@@ -67,6 +67,7 @@ def test_options_may_describe_the_real_node_while_others_are_simulated(tmp_path:
     assert refused.returncode != 0 and "HPCDL_NODES=1+1" in refused.stderr
 
 
+@pytest.mark.thorough
 def test_a_module_is_run_by_its_name_and_what_the_user_has_set_for_the_master_stays(tmp_path: Path) -> None:
     write(tmp_path, SHOW)
     env = {"PYTHONPATH": str(tmp_path), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29555"}
@@ -231,6 +232,7 @@ def test_the_ranks_last_call_before_the_program_is_a_barrier() -> None:
     assert (run.returncode, run.stdout.split()) == (0, ["Barrier"] * 2), run.stderr
 
 
+@pytest.mark.thorough
 def test_a_jobs_warning_that_comes_while_the_program_starts_is_not_lost(tmp_path: Path) -> None:
     early = "import signal, sys, hpcdl\nsignal.raise_signal(signal.SIGUSR1)\n"
     script = write(tmp_path, early + "with hpcdl.preemption() as stop:\n    sys.exit(75 * stop())\n")

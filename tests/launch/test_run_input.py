@@ -39,6 +39,7 @@ print(hashlib.md5(sys.stdin.buffer.read()).hexdigest())
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("line", "lines", "stays"),
     [

@@ -75,7 +75,7 @@ def listed(heading, *conditions):
     ],
     ids=["alone", "unknown_launcher", "rank"],
 )
-@pytest.mark.thorough(only="rank")
+@pytest.mark.thorough
 def test_importing_hpcdl_changes_what_the_page_lists(variables, conditions):
     assert changes("import hpcdl", **variables) == listed("import hpcdl", *conditions)
 

@@ -83,6 +83,7 @@ CALLERS: dict[str, Callable[[Any], object]] = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("caller", CALLERS)
 def test_a_pending_request_outlives_its_caller_and_a_completed_one_is_released(caller: str) -> None:

@@ -57,6 +57,7 @@ def used(comm: MPI.Intracomm) -> MPI.Intracomm:
     return comm
 
 
+@pytest.mark.thorough
 def test_an_array_outlives_its_communicator_and_its_memory_goes_with_the_last_view(comm: MPI.Intracomm) -> None:
     torch = pytest.importorskip("torch", reason="torch is not installed")
     from hpcdl.torch import empty

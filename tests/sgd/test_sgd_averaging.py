@@ -247,7 +247,7 @@ def test_local_training_with_a_mean_in_every_step_follows_the_synchronous_one(co
 
 
 @pytest.mark.parametrize("kind", [GossipConfig, ElasticConfig])
-@pytest.mark.thorough(but="GossipConfig")
+@pytest.mark.thorough
 def test_at_the_end_all_ranks_have_what_was_evaluated(comm: MPI.Intracomm, kind: Any) -> None:
     """The slow one has held them up."""
     task = noise(48)

@@ -18,6 +18,7 @@ from hpcdl.survive.raft import Appended, Entry, Membership, Message, Outgoing, R
 CALM = Weather(lies=False, loss=0, doubled=0, longest_delay=1, trouble=0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "seeds",
     [

@@ -108,7 +108,7 @@ def test_a_character_changes_the_scores_from_its_own_place_on_and_none_before() 
 @pytest.mark.parametrize(
     "line", ["The ranks sum their gradients.\n", "各进程求和梯度然后更新参数😀\n"], ids=["ascii", "wide"]
 )
-@pytest.mark.thorough(but="wide")
+@pytest.mark.thorough
 def test_loading_takes_at_most_12_bytes_a_character(tmp_path: Path, line: str) -> None:
     content = line * (300_000 // len(line))
     file = written(tmp_path, content)

@@ -220,6 +220,7 @@ def test_our_fixture(comm): pass
     assert found == ["test_word", "test_bare", "test_number[np3]", "test_our_fixture[np3]"]
 
 
+@pytest.mark.thorough
 def test_a_mark_without_numbers_is_an_error_unless_the_project_has_registered_it(tmp_path):
     write(tmp_path, test_it="import pytest\n@pytest.mark.ranks('gold')\ndef test_it(): pass")
     done = run_here(tmp_path, "-o", "markers=ranks_first: another mark\nslow: needs many ranks")
@@ -284,6 +285,7 @@ NEEDS_NO_MPI = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", [*NEEDS_MPI, *NEEDS_NO_MPI])
 def test_a_rank_that_cannot_collect_a_file_starts_mpi_only_if_the_others_may_wait_for_it(tmp_path, monkeypatch, case):
     (tmp_path / "folder/deeper").mkdir(parents=True)
@@ -394,6 +396,7 @@ def test_no_warning_asks_for_a_mark_in_a_file_that_ranks_import(tmp_path, monkey
     assert (tmp_path / "launched").exists() and "add pytestmark = " not in done.output, done.output
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("launcher", ["missing", "broken"])
 def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monkeypatch, launcher):
     skips = "import pytest\npytest.skip('alone', allow_module_level=True)\n@pytest.mark.ranks(3)\ndef test_it(): pass"

@@ -161,7 +161,7 @@ def plain_loop(name):
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.thorough(but="sampler-np2")
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only="persistent")
 def test_changes_give_a_plain_loop_and_a_resume_the_same_bits(comm, folder, name):
     unbroken = changed(comm, name, checkpoint=str(folder), checkpoint_every=1, keep_checkpoints=20).model.state_dict()
@@ -230,7 +230,7 @@ def test_a_mean_is_over_the_samples_that_a_collator_has_left(comm):
 
 
 @pytest.mark.parametrize("given", [{"lr": 0.01}, {"weight_decay": 0.1}, {"clip_norm": 0.5}], ids=str)
-@pytest.mark.thorough(but="{'lr': 0.01}-np2")
+@pytest.mark.thorough
 def test_a_resume_may_change_an_option_but_not_forget_it(comm, folder, given):
     ((name, value),) = given.items()
     options = {"checkpoint": str(folder), "resume": True, "batch_size": 24}
@@ -352,6 +352,7 @@ class Forwarding(td.Sampler):
         return iter(self.inner)
 
 
+@pytest.mark.thorough
 def test_watching_the_data_takes_no_samples_from_a_sampler(comm, folder):
     def drawn(callbacks, **options):
         sampler = Endless()
@@ -364,6 +365,7 @@ def test_watching_the_data_takes_no_samples_from_a_sampler(comm, folder):
     assert drawn([Watching()], checkpoint=str(folder)) == drawn([])
 
 
+@pytest.mark.thorough
 def test_watching_the_data_loads_no_sample(comm, folder):
     class Counted(Rows):
         reads = 0

@@ -80,6 +80,7 @@ def test_one_differing_label_in_memory_is_noticed(comm):
     assert "rank 1 has other test samples" in refusal(comm, (X, Y), (X.numpy(), labels))
 
 
+@pytest.mark.thorough
 def test_augmentation_beyond_any_seed_is_accepted_and_does_not_hide_other_labels(comm):
     def augmented(shift):
         return Rows(

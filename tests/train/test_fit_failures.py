@@ -53,6 +53,7 @@ def test_a_failed_run_raises_on_all_ranks(comm, folder, mode, cause):
     assert caught.value.result.status == 1 and caught.value.result.history
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", MODES)
 def test_iterating_writes_the_output_and_raises_if_a_checkpoint_fails(comm, folder, mode):
     options = {"mode": config(mode=mode).mode, "device": "cpu"}
@@ -70,6 +71,7 @@ def test_a_request_to_stop_ends_the_script_unless_it_asks_for_the_status(comm, f
     assert fit(TASK, config(checkpoint=folder / "b"), comm, callbacks=callbacks, check=False).status == 75
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("event", ["on_setup", "on_epoch", "on_end"])
 def test_an_error_that_can_reach_all_ranks_does_and_the_next_run_is_sound(comm, mode, event):

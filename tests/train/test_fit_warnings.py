@@ -75,6 +75,7 @@ def unfinished(comm, tmp_path):
     return options
 
 
+@pytest.mark.thorough
 def test_a_warning_is_printed_once_with_or_without_the_programs_logging(printed, unfinished):
     assert printed() == []
     (line,) = printed(**unfinished())
@@ -84,7 +85,7 @@ def test_a_warning_is_printed_once_with_or_without_the_programs_logging(printed,
 
 
 @pytest.mark.parametrize("mode", ["sync", "pipeline"])
-@pytest.mark.thorough(only="pipeline")
+@pytest.mark.thorough
 def test_samples_that_do_not_repeat_are_refused_under_same_result_unless_allowed(printed, mode):
     with pytest.raises(DataError, match=r"other values each time.*--allow data"):
         printed(Counting(), mode=mode, same_result=True)

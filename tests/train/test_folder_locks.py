@@ -55,6 +55,7 @@ def running_job(comm, folder):
     comm.Barrier()
 
 
+@pytest.mark.thorough
 def test_a_second_job_is_refused_on_all_its_ranks_until_the_first_has_ended(comm, folder):
     saved, trained, link = folder / "saved", folder / "trained", folder / "link"
     comm.rank or link.symlink_to(saved)
@@ -108,6 +109,7 @@ def test_only_the_same_job_after_a_requeue_takes_over_the_lock_of_a_lost_node(co
         assert not job or fit(TASK, settings, job).status == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("code", [None, errno.ENOSYS, errno.ENOLCK])
 def test_neither_a_killed_jobs_file_nor_a_file_system_without_locks_stops_a_run(comm, folder, monkeypatch, code):
     def fail(*arguments):

@@ -350,7 +350,7 @@ def test_a_stream_is_trained_on_or_refused_by_name(comm, mode, container):
 @pytest.mark.ranks(2, 3)
 @with_servers
 @pytest.mark.parametrize("schedule", ["onecycle", "cosine"])
-@pytest.mark.thorough(but="onecycle-parameter")
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only="np2")
 def test_a_schedule_spans_the_updates_of_short_batches_too(comm, mode, schedule):
     pace = Pace(0.001, slow_rank=1, slow_factor=10)

@@ -164,7 +164,7 @@ def test_a_parameter_server_trains_and_tells_how_stale_gradients_were(train: Tra
 
 
 @pytest.mark.ranks(3, 4)
-@pytest.mark.thorough(but="np3")
+@pytest.mark.thorough
 def test_servers_and_every_remedy_go_together(comm: MPI.Intracomm, train: Train) -> None:
     servers = comm.size - 2
     done = train(

@@ -157,6 +157,7 @@ def test_sharding_halves_the_state_and_changes_no_bit_also_after_a_resume(comm, 
     assert held[0] == 2 * held[1] == 2 * held[2] > 0
 
 
+@pytest.mark.thorough
 def test_an_optimiser_that_cannot_be_sharded_is_refused_on_all_ranks(comm, folder):
     with pytest.raises(ValueError, match="--shard optimizer: LBFGS"):
         trained(replace(small(), optimizer=torch.optim.LBFGS), comm, folder, PipelineConfig(shard="optimizer"))

@@ -166,7 +166,7 @@ def test_a_copy_does_not_share_an_embedding_that_renormalises(comm, monkeypatch)
 
 
 @EVERY_LAYOUT
-@pytest.mark.thorough(but="replicated")
+@pytest.mark.thorough
 def test_shared_parameters_change_neither_the_verdict_nor_the_training(comm, monkeypatch, layout):
     def trained(loss):
         return fit(task_of(with_base, loss, test=(X, Y)), config(**LAYOUTS[layout]), comm).history[-1].test_loss
@@ -271,6 +271,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_loss_that_differs_or_cannot_be_checked_is_refused_unless_it_is_allowed_or_not_split(comm, name):
     fields, cause = REFUSED[name]
@@ -357,6 +358,7 @@ CALLS = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", CALLS)
 def test_a_batch_norm_that_is_called_on_parts_of_a_batch_is_refused(comm, name):
     task = task_of(with_norm, lambda model, batch: cross_entropy(CALLS[name](model, batch[0]), batch[1]))
@@ -392,6 +394,7 @@ def test_an_optimizer_whose_argument_is_model_gets_the_model(comm, layout):
     assert first == second
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_old", [True, False])
 def test_a_run_of_an_earlier_release_is_not_refused_by_the_newer_checks(comm, folder, monkeypatch, is_old):
     def save_as_released(folder, sampler, **parts):
@@ -408,6 +411,7 @@ def test_a_run_of_an_earlier_release_is_not_refused_by_the_newer_checks(comm, fo
             assert len(fit(task_of(loss=only_in_training), config(epochs=epochs, **options), comm).history) == epochs
 
 
+@pytest.mark.thorough
 def test_an_earlier_run_with_an_enclosed_generator_is_not_resumed_without_its_migration(comm, folder, monkeypatch):
     def save_as_released(folder, sampler, **parts):
         return save_checkpoint(folder, sampler=sampler | {"first_checks": True}, **parts)
@@ -447,6 +451,7 @@ def test_a_resume_on_other_ranks_compares_a_collators_first_samples(comm, folder
         resume(3, comm)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("watch", [torch.Tensor.retain_grad, lambda x: x.register_hook(lambda _: None)])
 def test_a_loss_that_watches_the_gradient_of_an_activation_trains_as_in_a_plain_loop(comm, watch):
     def loss(model, batch):

@@ -90,7 +90,7 @@ def check(loss, samples, collate, seed=0):
 
 
 @pytest.mark.parametrize("kind", RANDOM_DATA)
-@pytest.mark.thorough(but="mixup")
+@pytest.mark.thorough
 def test_a_loss_on_random_data_is_judged_as_on_any_data(kind):
     samples, collate, unpack = RANDOM_DATA[kind]
 

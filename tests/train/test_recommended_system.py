@@ -71,7 +71,7 @@ def lars_step(model, velocities, lr, decay, nesterov=False):
     ids=str,
 )
 @pytest.mark.parametrize("density", [1.0, ALMOST])
-@pytest.mark.thorough(but="1.0-{}")
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only=["np2", "0.999"])
 def test_when_everything_is_sent_it_is_dense_lars(comm, density, options):
     class Narrow(type(CASE)):

@@ -85,6 +85,7 @@ def test_the_script_draws_as_if_it_had_not_trained(comm, training):
     assert draws() == expected
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seeds", [(0, 0, 0), (0, 1, 2), (1, 0, 1)], ids=str)
 @pytest.mark.parametrize("passed", ["itself", "between draws", "copies", "by the task"])
 def test_rounds_draw_new_numbers_and_the_first_those_of_a_plain_loop(comm, passed, seeds):
@@ -107,6 +108,7 @@ def test_rounds_draw_new_numbers_and_the_first_those_of_a_plain_loop(comm, passe
     assert len({*drawing.orders}) == len(seeds) and comm.allgather(drawing.orders) == [drawing.orders] * comm.size
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_model", [False, True])
 def test_the_same_seed_and_weights_repeat_a_run_and_another_seed_does_not(comm, has_model):
     network, runs = nn.Linear(4, 4), []
@@ -161,6 +163,7 @@ def test_gpus_that_start_after_a_run_get_the_scripts_seed(comm, monkeypatch):
     assert seeds[-1] == 8
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("by", ["option", "method"])
 def test_a_resumed_round_is_the_uninterrupted_one(comm, folder, by):
     network = nn.Sequential(nn.Linear(4, 4), nn.Dropout())

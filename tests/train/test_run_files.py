@@ -55,6 +55,7 @@ def task_file(comm, folder, monkeypatch):
 # ---- inputs ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_fit_refuses_to_replace_what_the_task_names(comm, folder):
     out, saved = folder / "out", folder / "saved"
     folders = {"output": out, "checkpoint": saved, "log_dir": out, "resume": True}
@@ -75,6 +76,7 @@ def test_fit_refuses_to_replace_what_the_task_names(comm, folder):
     assert (out / "model.safetensors").read_bytes() == weights
 
 
+@pytest.mark.thorough
 def test_the_output_may_lie_beside_the_data_and_be_named_after_an_option(comm, folder):
     out = folder / "cnn"
     task = replace(TASK, options={"data": f"{out}/rows.csv", "root": str(folder), "model": str(out)})
@@ -109,6 +111,7 @@ def test_an_output_whose_record_is_damaged_is_still_protected(comm, folder):
         fit(replace(TASK, options={"init": str(folder)}), config(output=folder), comm)
 
 
+@pytest.mark.thorough
 def test_the_commands_refuse_to_replace_what_they_read(command, folder, task_file):
     out, saved = folder / "out", folder / "saved"
     assert command("train", task_file, "--epochs", 1, "--output", out, "--checkpoint", saved).returncode == 0
@@ -136,6 +139,7 @@ def secrets(number):
     )
 
 
+@pytest.mark.thorough
 def test_secrets_are_neither_stored_nor_printed_and_may_be_renewed(command, folder, task_file):
     files = folder / "files"
     train = ("train", task_file, "--output", files, "--checkpoint", files, "--log-dir", files, "--resume")
@@ -153,6 +157,7 @@ def test_secrets_are_neither_stored_nor_printed_and_may_be_renewed(command, fold
     assert not [path for path in files.rglob("*") if path.is_file() and b"MADEUP" in path.read_bytes()]
 
 
+@pytest.mark.thorough
 def test_a_renewed_secret_resumes_a_checkpoint_that_holds_the_old_one(comm, folder, monkeypatch):
     def task(secret, host="db.invalid"):
         options = {"token": secret, "login": secret, "database": f"postgres://me:{secret}@{host}"}
@@ -187,6 +192,7 @@ def keeping_best(folder, epochs, name="saved", **options):
     return config(epochs=epochs, checkpoint=folder / name, resume=True, **options)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("other", [{"lr": 0.2}, {"seed": 1}], ids=["checksums", "released"])
 def test_a_resumed_run_does_not_take_another_runs_model_for_its_best(comm, folder, monkeypatch, other):
     weights = folder / "out/model.safetensors"
@@ -232,6 +238,7 @@ def test_a_kill_between_two_renames_leaves_no_record_beside_other_weights(comm, 
 # ---- going back ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_a_requeued_job_resumes_its_own_checkpoint_and_no_other_runs(comm, folder, monkeypatch):
     class OneStep(Callback):
         def on_epoch(self, run, figures):
@@ -257,6 +264,7 @@ def test_a_requeued_job_resumes_its_own_checkpoint_and_no_other_runs(comm, folde
     assert [first_step("9", restarts, "cut") for restarts in (1, 2)] == [0, 1]
 
 
+@pytest.mark.thorough
 def test_a_requeued_job_goes_back_only_once(comm, folder, monkeypatch):
     class OneStep(Callback):
         def on_epoch(self, run, figures):

@@ -75,6 +75,7 @@ def test_same_result_has_the_hash_of_one_unsharded_rank(comm, folder, optimizer)
     assert "sha256" in result.lines[-1]
 
 
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only="np2")
 def test_a_loss_that_is_not_finite_on_one_rank_fails_on_all(comm):
     task = awkward()

@@ -63,6 +63,7 @@ def test_the_log_can_be_read_while_the_run_trains(comm, folder, tmp_path):
     assert comm.rank or {1, 2} <= {*steps}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("event", ["on_setup", "on_step"])
 def test_a_full_disk_gets_one_warning_and_the_run_saves_once_there_is_room(comm, folder, monkeypatch, event):
     limits, messages = resource.getrlimit(resource.RLIMIT_FSIZE), []

@@ -36,7 +36,7 @@ def losses(history):
 
 
 @pytest.mark.parametrize("mode", ht.MODES)
-@pytest.mark.thorough(but="sync")
+@pytest.mark.thorough
 def test_a_class_trains_the_model_of_fit_also_epoch_by_epoch(comm, mode):
     kind, options = getattr(ht, ht.MODES[mode]), OPTIONS.get(mode, {})
     recipe = ht.Recipe(lr=0.1, schedule="cosine")

@@ -128,7 +128,7 @@ def norm_with_bound_forward():
     ],
     ids=["exact", "stages", "no statistics", "replaced forward"],
 )
-@pytest.mark.thorough(but="exact")
+@pytest.mark.thorough
 def test_a_batch_norm_that_cannot_see_the_global_batch_is_refused_unless_allowed(comm, options, reason):
     with pytest.raises(ConfigError, match=f"batch norm '1' .*{reason}.*--allow batch-norm"):
         model_of(comm, **options)
@@ -201,7 +201,7 @@ SPLITS = {**LAYOUTS, "exact": SUMS["exact"], "local micro-batches": {"mode": "lo
 
 
 @pytest.mark.parametrize("split", SPLITS)
-@pytest.mark.thorough(but="replicated")
+@pytest.mark.thorough
 @pytest.mark.exhaustive(but=["replicated", "stages", "local micro-batches", "sharded model"])
 def test_a_loss_or_measure_of_the_whole_batch_is_refused_unless_allowed(comm, split):
     remedies = {"Dice loss": {"loss": dice}, "It is a sum": {"loss": noisy_sum}, r"in metrics\(\)": {"measure": f1}}
@@ -238,6 +238,7 @@ def test_a_measure_that_is_a_mean_of_random_values_is_accepted(comm):
     Run(Task("noisy", plain, (X, Y), (X, Y), measure=noisy), config(), comm).check()
 
 
+@pytest.mark.thorough
 def test_a_batch_that_is_not_split_may_have_any_loss_and_measure(comm):
     task = Task("whole", plain, (X, Y), (X, Y), loss=dice, measure=f1)
     assert fit(task, config(max_steps=1), MPI.COMM_SELF).status == 0

@@ -155,6 +155,7 @@ def short_slots(monkeypatch):
     return shorten
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 8))])
 def test_every_collective_has_the_bits_of_its_groups(monkeypatch, short_slots, seed):
     dice = random.Random(seed)

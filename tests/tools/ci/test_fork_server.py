@@ -7,6 +7,7 @@ import pytest
 from limits import HANG_S
 
 
+@pytest.mark.thorough
 def test_a_program_runs_under_coverage_as_the_ranks_do_with_cov(tmp_path):
     coverage = pytest.importorskip("coverage")
     (tmp_path / "measured.py").write_text("x = 1\n")

@@ -201,6 +201,7 @@ def test_the_space_of_a_checkpoint_removed_in_the_background_is_free_before_the_
     assert events[:1] == ["freed"] * (comm.rank == 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("next_folder", ["first", "second"])
 def test_a_checkpoint_that_nobody_waits_for_is_completed_by_the_next_save(comm, folder, next_folder):
     path = start_checkpoint(folder / "first", model=adapted(0), step=7, comm=comm).path
@@ -211,6 +212,7 @@ def test_a_checkpoint_that_nobody_waits_for_is_completed_by_the_next_save(comm, 
     assert_close(model.state_dict(), adapted(0).state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_that_a_rank_still_holds_is_completed_only_after_it_has_dropped_it(comm, folder):
     pending = start_checkpoint(folder / "first", model=adapted(0), comm=comm)
     path = pending.path
@@ -221,6 +223,7 @@ def test_a_checkpoint_that_a_rank_still_holds_is_completed_only_after_it_has_dro
         assert (path / "manifest.json").exists() == (is_complete or comm.size == 1)
 
 
+@pytest.mark.thorough
 def test_a_dropped_checkpoint_does_not_displace_a_newer_one(comm, folder):
     older = start_checkpoint(folder, model=adapted(0), step=1, comm=comm, keep=1)
     save_checkpoint(folder, model=adapted(0), step=2, comm=comm, keep=1)
@@ -239,6 +242,7 @@ def test_a_dropped_checkpoint_is_left_to_its_own_communicator(comm, folder):
     assert (path / "manifest.json").exists()
 
 
+@pytest.mark.thorough
 def test_a_dropped_checkpoint_that_the_program_has_removed_does_not_fail_the_next_save(comm, folder):
     pending = start_checkpoint(folder / "first", model=adapted(0), comm=comm)
     while not pending.is_written():

@@ -84,6 +84,7 @@ def test_types_never_share_a_bucket_and_a_length_may_be_0(comm: MPI.Intracomm, o
         assert {slot.parameter.dtype for slot in bucket.slots} == {bucket.flat.dtype}
 
 
+@pytest.mark.thorough
 def test_parameters_stay_equal_and_runs_repeat_whatever_the_timing(comm: MPI.Intracomm) -> None:
     ends = []
     for seed in (1, 2):
@@ -448,7 +449,7 @@ def test_keys_are_plain_and_torchs_own_can_be_loaded(comm: MPI.Intracomm) -> Non
         assert torch.equal(flat(ddp), flat(network(seed)))
 
 
-@pytest.mark.thorough(but="at the end")
+@pytest.mark.thorough
 def test_a_module_can_be_wrapped_anew_and_a_dropped_wrapper_keeps_nothing(comm: MPI.Intracomm, overlap: bool) -> None:
     wrap = partial(DistributedDataParallel, comm=comm, average=False, overlap=overlap)
     ddp = wrap(network().float())

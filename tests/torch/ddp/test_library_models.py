@@ -250,6 +250,7 @@ def test_an_optimiser_synchronises_torchs_layers_in_its_model(comm, request, wra
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_an_optimiser_synchronises_a_backbone_that_has_none_of_its_parameters(comm, wrapper):
     plain = network(nn.BatchNorm2d)
@@ -261,6 +262,7 @@ def test_an_optimiser_synchronises_a_backbone_that_has_none_of_its_parameters(co
     torch.testing.assert_close(backbone.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("no_optimisers")
 def test_a_dropped_optimiser_synchronises_nothing_even_before_it_is_freed(comm, request):
     request.addfinalizer(gc.enable)

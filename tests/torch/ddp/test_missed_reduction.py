@@ -371,6 +371,7 @@ def test_local_training_after_the_wrapper_is_deleted_is_silent(comm):
     assert validation_loss.requires_grad
 
 
+@pytest.mark.thorough
 def test_a_loss_that_is_kept_from_a_replaced_wrapper_does_not_disturb_the_next_step(comm):
     model = wrapped(comm)
     validation_loss = loss_of(model)

@@ -162,7 +162,7 @@ def reloaded(value):
 
 @pytest.mark.parametrize("nodes", ["2", "1+1"])
 @pytest.mark.parametrize("seeds", [range(2), range(2, 12), range(12, 100)], ids=["few", "more", "many"])
-@pytest.mark.thorough(but="few-2")
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only=["many", "more"])
 def test_a_life_ends_with_the_weights_of_torchs_wrapper(comm, begin, seeds, nodes):
     # Each life collects garbage several times, and would scan all that earlier tests have left on these ranks.

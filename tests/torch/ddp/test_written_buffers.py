@@ -70,6 +70,7 @@ def trained(wrap, rank, seed):
     return flat(model)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 def test_random_writes_give_the_weights_of_torchs_wrapper(comm, world, seed):
     expected = trained(nn.parallel.DistributedDataParallel, comm.rank, seed)
