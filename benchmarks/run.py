@@ -5,6 +5,7 @@ MPICH's and Open MPI's environments, both with the folder's requirements.txt if 
 """
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -20,6 +21,8 @@ NAMES = {"collectives": "speed"}
 
 UNDER_ONE_MPI = {"calibrate", "compression", "federated", "large-batch", "recommended", "scale", "sgd-variants"}
 UNDER_OPEN_MPI = {"survive-cost", "survive-soak"}
+IN_ONE_SESSION = {"compression", "recommended", "sgd-variants"}
+"""Their four ranks share cores. Unless MPICH's are in one session, a rank that waits does not give its core away."""
 IN_THE_OVERVIEW = {"racks", "speed", "steps", "torchrun", "wide"}
 """The studies from whose results overview.py makes the README's table and overview.md."""
 
@@ -84,6 +87,8 @@ def main(name: str = "", *arguments: str) -> int:
         return 2
     try:
         python = os.environ.get("PYTHON") or prepare(name, folders[name])
+        if name in IN_ONE_SESSION:
+            runpy.run_path(str(ROOT / "tests/tools/startup/one_session.py"))["preload"]()
         run(python, folders[name] / "run.py", *arguments)
         if name in IN_THE_OVERVIEW:
             run(python, "benchmarks/overview.py")

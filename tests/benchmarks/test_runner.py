@@ -35,6 +35,7 @@ def test_a_wrong_name_lists_every_study_once_and_starts_nothing(commands, capsys
     assert runner.main("sped") == 2 and not commands
     listed = " ".join(re.findall(r"(?m)^  (.*)", capsys.readouterr().err)).split()
     assert len({*listed}) == len(listed) == len([*(ROOT / "benchmarks").glob("*/**/run.py")])
+    assert {*listed} >= runner.IN_ONE_SESSION
     assert runner.UNDER_ONE_MPI | runner.UNDER_OPEN_MPI | runner.IN_THE_OVERVIEW | {"frameworks"} <= {*listed}
 
 
