@@ -188,13 +188,18 @@ class Group(NamedTuple):
         return cast("Result", watched(world).bcast(result, self.ranks[0]))
 
 
-@contextmanager
-def open_groups(comm: MPI.Intracomm) -> Iterator[list[Group]]:
-    """Yield the groups to measure, each with a communicator that is freed at the end (a collective call)."""
-    groups = [
+def split_groups(comm: MPI.Intracomm) -> list[Group]:
+    """Return the groups to measure, each with a new communicator (a collective call)."""
+    return [
         Group(title, ranks, cast("MPI.Intracomm", watched(comm).Split(comm.rank not in ranks)))
         for title, ranks in groups_of(comm).items()
     ]
+
+
+@contextmanager
+def open_groups(comm: MPI.Intracomm) -> Iterator[list[Group]]:
+    """Yield the groups to measure, and free their communicators at the end (a collective call)."""
+    groups = split_groups(comm)
     yield groups
     for group in groups:
         group.comm.Free()

@@ -7,14 +7,13 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from hpcdl.arrays.torch_version import why_too_old
 from hpcdl.cli.bench.gpu import Gpu, describe, is_emulated, sharing
 from hpcdl.cli.bench.host_cases import BenchOptions
 from hpcdl.cli.bench.nccl import why_not_on_these_gpus
-from hpcdl.cli.bench.routes import gpus_of, groups_of, plan_on
-from hpcdl.cli.collective_errors import rest
+from hpcdl.cli.bench.routes import Group, gpus_of, plan_on, split_groups
 from hpcdl.cli.doctor.ddp_step import by_hpcdl, by_torch
 from hpcdl.cli.doctor.gpu_checks import (
     FELL_BACK,
@@ -83,37 +82,24 @@ class Acceptance:
         results.is_emulated = any(watched(comm).allgather(any(is_emulated(gpu.model) for gpu in gpus)))
         if "halving" not in algorithms(comm.size):
             results.note(LEFT_OUT, "halving", f"it needs 2**k ranks, not {comm.size}; its variant folded ran instead")
-        # All ranks come first. The group is None on the ranks that are not in it.
-        groups: dict[str, tuple[int, int, Any]] = {}
-        for title, ranks in reversed(groups_of(comm).items()):
-            group = watched(comm).Split(comm.rank not in ranks)
-            groups[title] = ranks[0], len(ranks), group if comm.rank in ranks else None
-        results.all_ranks = next(iter(groups))
-        for route, gpu, title in product(ROUTES, gpus, groups):
-            self._check_route(route, gpu, title, *groups[title])
+        groups = split_groups(comm)[::-1]  # all ranks come first
+        results.all_ranks = groups[0].title
+        for route, gpu, group in product(ROUTES, gpus, groups):
+            self._check_route(route, gpu, group)
         self._check_training(next((gpu for gpu in gpus if gpu.library == "torch"), None))
         self._progress.begin("describing the GPUs' default route", REMEDIES[NCCL], _setup_s())
         results.findings += about_setup(comm, gpus[0])
 
-    def _on_group(
-        self, first_rank: int, group: MPI.Intracomm | None, step: Callable[[MPI.Intracomm], Result]
-    ) -> Result:
-        """Run a step on a group of ranks while the others sleep, and return its result on all."""
-        result = None if group is None else step(group)
-        rest(self._comm)
-        result_of_group: Result = watched(self._comm).bcast(result, first_rank)
-        return result_of_group
-
-    def _check_route(
-        self, route: str, gpu: Gpu, title: str, first_rank: int, size: int, group: MPI.Intracomm | None
-    ) -> None:
-        """Connect a group of `size` ranks by a route, and run that route's checks at each size of array."""
+    def _check_route(self, route: str, gpu: Gpu, group: Group) -> None:
+        """Connect a group of ranks by a route, and run that route's checks at each size of array."""
         results = self._results
+        title = group.title
+        size = len(group.ranks)
         is_pair = size < self._comm.size
         if route == IPC and is_pair and title == "2 nodes":
             return  # it serves the ranks of a node
         self._progress.begin(f"connecting by {route}: {gpu.library}, {title}", REMEDIES[route], _setup_s())
-        connection = self._on_group(first_rank, group, partial(_connect, gpu, route))
+        connection = group.run(self._comm, partial(_connect, gpu, route))
         if connection.reason:
             results.note(connection.outcome, route, connection.reason)
             return
@@ -129,7 +115,7 @@ class Acceptance:
                 entry = Entry(check.name, route, gpu.library, nbytes, title)
                 self._progress.begin(str(entry), REMEDIES[route], nbytes / SLOWEST_BYTES_PER_S)
                 case = Case(self._comm, gpu, route, nbytes, not results.is_emulated)
-                result = self._on_group(first_rank, group, partial(_run_on, check.run, case))
+                result = group.run(self._comm, partial(_run_on, check.run, case))
                 results.sums[entry] = result
                 self._progress.end(result)
 
