@@ -14,7 +14,7 @@ from hpcdl.arrays.vector import check_op
 from hpcdl.collectives import Span, catalogue
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.catalogue import UNSCHEDULED
-from hpcdl.collectives.schedule import blocks
+from hpcdl.collectives.schedule import block, blocks
 
 AUTO = catalogue.AUTO
 ROOTED = ("reduce", "broadcast", "gather", "scatter", "gatherv", "scatterv")
@@ -222,6 +222,4 @@ def rows_per_rank(shape: tuple[int, ...], size: int) -> int:
 
 def share(n: int, rank: int, size: int) -> Span:
     """Return the range of a rank's part when n elements are split evenly; the first ranks get the remainder."""
-    quotient, remainder = divmod(n, size)
-    lo = rank * quotient + min(rank, remainder)
-    return Span(lo, lo + quotient + (rank < remainder))
+    return block(Span(0, n), size, rank)

@@ -7,12 +7,13 @@ all-to-all of unequal lengths, checked on all ranks.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from hpcdl.arrays.torch import dtype_name
 from hpcdl.diagnostics.record import Operation
 from hpcdl.kernel import overlap
 from hpcdl.runtime.counts import uneven
@@ -75,12 +76,7 @@ def _joined(start: Callable[..., Steps], sends: Sequence[Flat], receives: Sequen
 
 def kind_of(tensor: Tensor) -> str:
     """The type of a tensor, as the ranks compare it."""
-    return _type_name(tensor.dtype)
-
-
-@cache
-def _type_name(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")
+    return dtype_name(tensor.dtype)
 
 
 def name_of(tensor: Tensor) -> str:
@@ -90,7 +86,7 @@ def name_of(tensor: Tensor) -> str:
 
 def described(dtype: torch.dtype, shape: Sequence[int]) -> str:
     """Return a type and a shape as text, such as "float32 2x3"."""
-    return f"{_type_name(dtype)} {'x'.join(map(str, shape)) or '()'}"
+    return f"{dtype_name(dtype)} {'x'.join(map(str, shape)) or '()'}"
 
 
 # ---- collectives ---------------------------------------------------------------------------------------------------

@@ -14,7 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hpcdl.torch.checkpoint.dtensors import distributed_like, is_dtensor
+from hpcdl.arrays.torch import is_dtensor
+from hpcdl.torch.checkpoint.dtensors import distributed_like
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.kinds import core, describe_mismatch, describe_parts
 from hpcdl.torch.checkpoint.lazy import SavedTensor, allocated, read_into

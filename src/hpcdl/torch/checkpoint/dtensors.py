@@ -14,11 +14,6 @@ if TYPE_CHECKING:
     from hpcdl.torch.checkpoint.index import Reader
 
 
-def is_dtensor(tensor: Any) -> bool:
-    """Return whether the value is a DTensor, without importing that class."""
-    return hasattr(tensor, "to_local")
-
-
 def distributed_like(value: Tensor, like: Any) -> Tensor:
     """Return a full tensor, which all ranks have, as a DTensor with the mesh and placements of `like`."""
     replicated = type(like).from_local(value.to(like.device), like.device_mesh, run_check=False)

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from hpcdl.arrays.torch import is_dtensor
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.torch.checkpoint.dtensors import is_dtensor
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.kinds import core
 from hpcdl.torch.checkpoint.lazy import Shard, allocated, read_into

@@ -25,10 +25,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST
+from hpcdl.arrays.torch import is_dtensor
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
-from hpcdl.torch.checkpoint.dtensors import distributed_like, is_dtensor
+from hpcdl.torch.checkpoint.dtensors import distributed_like
 from hpcdl.torch.checkpoint.files import COMMON_FILES, CheckpointError
 from hpcdl.torch.checkpoint.mapping import load_mapped
 

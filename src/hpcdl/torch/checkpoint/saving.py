@@ -20,11 +20,12 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
+from hpcdl.arrays.torch import is_dtensor
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.errors import in_step
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.attached import attached_states, is_per_rank
-from hpcdl.torch.checkpoint.dtensors import is_dtensor, save_or_load_dtensors
+from hpcdl.torch.checkpoint.dtensors import save_or_load_dtensors
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
 from hpcdl.torch.checkpoint.files import (
     DTENSOR_FOLDER,

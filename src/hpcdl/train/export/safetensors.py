@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST
+from hpcdl.arrays.torch import dtype_name
 
 DTYPES = {
     "bool": "BOOL",
@@ -42,7 +43,7 @@ def check_storable(state: Mapping[str, object]) -> None:
     for name, value in state.items():
         if not isinstance(value, Tensor):
             actual = f"a {type(value).__name__}"
-        elif value.layout != torch.strided or _dtype_name(value) not in DTYPES:
+        elif value.layout != torch.strided or dtype_name(value.dtype) not in DTYPES:
             actual = f"a tensor of {value.dtype if value.layout == torch.strided else value.layout}"
         else:
             continue
@@ -61,7 +62,7 @@ def write_safetensors(path: Path, shapes: Mapping[str, Tensor], tensors: Iterabl
         tensor_meta = shapes[name]
         starts[name], end = end, end + tensor_meta.numel() * tensor_meta.element_size()
         header[name] = {
-            "dtype": DTYPES[_dtype_name(tensor_meta)],
+            "dtype": DTYPES[dtype_name(tensor_meta.dtype)],
             "shape": [*tensor_meta.shape],
             "data_offsets": [starts[name], end],
         }
@@ -77,10 +78,6 @@ def write_safetensors(path: Path, shapes: Mapping[str, Tensor], tensors: Iterabl
                 file.write(_little_endian_bytes(chunk).numpy().data)
     if starts:
         raise ValueError(f"no values were given for {', '.join(starts)}")
-
-
-def _dtype_name(tensor: Tensor) -> str:
-    return str(tensor.dtype).removeprefix("torch.")
 
 
 def _chunks(tensor: Tensor) -> Iterator[Tensor]:
