@@ -10,12 +10,12 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import groupby
 
 from hpcdl.diagnostics import client as asking
 from hpcdl.diagnostics.client import GONE, NOT_ASKED, SILENT, Client, host_of
 from hpcdl.diagnostics.counts import ChannelCounts, name_of
 from hpcdl.diagnostics.server import Answer
+from hpcdl.utils.listing import format_runs, join_first_few
 
 type Identity = tuple[str, int, int]
 """An operation: its communicator's key, its number, and the run of the plan."""
@@ -121,11 +121,6 @@ def state_text(answer: Answer | str, has_ended: bool = False) -> str:
 def _names(channel: ChannelCounts, ranks: list[int]) -> str:
     if len(ranks) == 1:
         return name_of(channel, ranks[0])
-    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])]
-    spans = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
+    spans = format_runs(ranks)
     hosts = list(dict.fromkeys(channel.peers[rank].host for rank in ranks))
-    return f"each of ranks {_join_first_few(spans)} ({_join_first_few(hosts)})"
-
-
-def _join_first_few(names: list[str]) -> str:
-    return ", ".join(names[:MOST_NAMES]) + (f" and {len(names) - MOST_NAMES} more" if len(names) > MOST_NAMES else "")
+    return f"each of ranks {join_first_few(spans, MOST_NAMES)} ({join_first_few(hosts, MOST_NAMES)})"

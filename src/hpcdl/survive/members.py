@@ -28,6 +28,7 @@ from hpcdl.survive.control import Control, PendingReceive, PendingSend
 from hpcdl.survive.exchange import Testable
 from hpcdl.survive.pulse import PULSE, detection_time_s
 from hpcdl.survive.raft import Node
+from hpcdl.utils.listing import format_ranks
 
 ALLGATHER_TAG = 3
 POLL_S = 1e-3
@@ -407,8 +408,3 @@ def with_exceptions[CommT: MPI.Comm](comm: CommT) -> CommT:
     """Make MPI errors on `comm` raise MPI.Exception instead of aborting the job, and return `comm`."""
     comm.Set_errhandler(MPI.ERRORS_RETURN)
     return comm
-
-
-def format_ranks(ranks: Sequence[int]) -> str:
-    """Format ranks for a message, as in "rank 3" or "ranks 1, 2"."""
-    return f"rank{'s' * (len(ranks) != 1)} {', '.join(map(str, ranks)) or 'none'}"

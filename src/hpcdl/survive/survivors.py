@@ -63,8 +63,9 @@ from hpcdl.runtime.plan import finish
 from hpcdl.survive import ending
 from hpcdl.survive.exchange import Exchange, ExchangeContext, placement
 from hpcdl.survive.faults import CountingComm, Fault
-from hpcdl.survive.members import Members, format_ranks
+from hpcdl.survive.members import Members
 from hpcdl.survive.pulse import TRUE_VALUES, detection_time_s, setting
+from hpcdl.utils.listing import format_ranks
 from hpcdl.utils.logs import warn
 
 Policy = Literal["exact", "survivors", "raise"]

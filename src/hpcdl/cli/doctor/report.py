@@ -7,6 +7,8 @@ import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from hpcdl.utils.listing import join_first_few
+
 OK, NOTE, WARNING, ERROR = "ok", "note", "warning", "error"
 LEVELS = (OK, NOTE, WARNING, ERROR)
 FORMAT = "hpcdl doctor 2"
@@ -40,12 +42,6 @@ def pluralise(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' if number != 1 else ''}"
 
 
-def _join_first_few(names: Sequence[str]) -> str:
-    """Join the first few names with commas, and append how many more there are."""
-    more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
-    return ", ".join(names[:MOST_NAMED]) + more
-
-
 def status(findings: Iterable[Finding]) -> int:
     """Return the doctor's exit status: 1 if any finding is an error, and otherwise 0."""
     return int(any(finding.level == ERROR for finding in findings))
@@ -63,7 +59,7 @@ def merged(findings: Iterable[Finding], host_count: int) -> list[Finding]:
     for finding, hosts in hosts_by_finding.items():
         named_hosts[finding] = [host for host in hosts if host and host_count > 1]
     return [
-        finding._replace(host="all hosts" if len(hosts) == host_count else _join_first_few(hosts))
+        finding._replace(host="all hosts" if len(hosts) == host_count else join_first_few(hosts, MOST_NAMED))
         for finding, hosts in named_hosts.items()
     ]
 

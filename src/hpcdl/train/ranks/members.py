@@ -10,6 +10,7 @@ from torch import Tensor
 from hpcdl.errors import HpcdlError, RankFailedError
 from hpcdl.survive.survivors import Lost, Survivors
 from hpcdl.torch.exact.members import try_gather
+from hpcdl.utils.listing import format_ranks
 
 
 class Change(NamedTuple):
@@ -103,8 +104,3 @@ def handed_over(survivors: Survivors, state: dict[str, Any] | None = None) -> di
         except RankFailedError:  # some were lost in it
             if not survivors.has_quorum:
                 raise
-
-
-def format_ranks(ranks: Sequence[int]) -> str:
-    """Return "rank 1" or "ranks 1, 2"."""
-    return f"rank{'s' * (len(ranks) != 1)} {', '.join(map(str, ranks))}"

@@ -29,10 +29,11 @@ from hpcdl.train.export.output import OutputError
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.ranks.consistency import max_difference
 from hpcdl.train.ranks.group import Group, SingleRankGroup
-from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, format_ranks, handed_over
+from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, handed_over
 from hpcdl.train.strategies.base import StopFlag, Strategy, T
 from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
 from hpcdl.train.strategies.sync import SyncStrategy
+from hpcdl.utils.listing import format_ranks
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from torch import nn
 
+from hpcdl.utils.listing import join_first_few
 from hpcdl.utils.logs import logger
 
 
@@ -27,11 +28,11 @@ def frozen_modules(model: nn.Module, notes: bool = True) -> list[nn.Module]:
             else:
                 switched.append(name)
     if notes and frozen:
-        logger.info("in evaluation mode while training, as the task has set it: %s", _abbreviated([*frozen]))
+        logger.info("in evaluation mode while training, as the task has set it: %s", join_first_few([*frozen], 3))
     if notes and switched:
         logger.info(
             "switched to training mode: %s. To prevent that, call eval() on single layers or on a frozen part",
-            _abbreviated(switched),
+            join_first_few(switched, 3),
         )
     return [module for part in frozen.values() for module in part.modules() if not module.training]
 
@@ -43,7 +44,3 @@ def _in_evaluation_mode(module: nn.Module, prefix: str) -> Iterator[tuple[str, n
             yield from _in_evaluation_mode(child, f"{prefix}{name}.")
         else:
             yield prefix + name, child
-
-
-def _abbreviated(names: list[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
