@@ -33,7 +33,7 @@ def listening(own):
 
 
 def introduce(*watches):
-    peers = [watch.parse(each.new_peer_info()) for each in watches]
+    peers = watch.parse_all([each.new_peer_info() for each in watches])
     for each in watches:
         channel = ChannelCounts()
         channel.key, channel.rank, channel.peers = "0.1", each.rank, peers

@@ -37,7 +37,7 @@ class Comm(watch.ChannelCounts):
 def comms(no_socket_timeouts: None) -> Iterator[list[Comm]]:
     """One communicator of three ranks, as each of them sees it."""
     watches = [Watch(rank) for rank in range(3)]
-    peers = [watch.parse(each.new_peer_info()) for each in watches]
+    peers = watch.parse_all([each.new_peer_info() for each in watches])
     comms = [
         Comm(rank=each.rank, peers=peers, watch=each, runs={3: 5}.get, plan_runs=lambda: {3: 5}) for each in watches
     ]

@@ -27,7 +27,7 @@ class Job:
             each.host = f"n{each.rank // per_host}"
             each.client.host = (each.host, *each.addresses)
             each.exits.callers = {each.client.host}
-        self.peers = [watch.parse(each.new_peer_info()) for each in self.watches]
+        self.peers = watch.parse_all([each.new_peer_info() for each in self.watches])
         for each in self.watches:
             channel = ChannelCounts()
             channel.key, channel.rank, channel.peers = "0.1", each.rank, self.peers

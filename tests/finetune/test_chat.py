@@ -111,7 +111,7 @@ def test_a_template_that_marks_its_answers_and_weights_are_honoured(tiny):
     tokenizer, chat = AutoTokenizer.from_pretrained(tiny), turns("a", "first", "b", "second")
 
     def trained(messages):
-        found = answers.conversation(tokenizer, answers.messages_of(messages), {})
+        found = answers._encode_conversation(tokenizer, [], answers.messages_of(messages), {}, lambda problem: None)
         return tokenizer.decode([token for token, is_trained in zip(*found, strict=True) if is_trained])
 
     assert trained([chat[0], chat[1] | {"weight": 0}, *chat[2:]]) == "second<|im_end|>\n"

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 # The job's size according to MPICH's mpiexec or SLURM's pmi2, Open MPI, and srun. SLURM_NTASKS is also set in a batch
 # script, where it reveals a forgotten mpiexec or srun. It comes last because under mpiexec it counts the nodes.
 SIZE_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
-RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_STEP_ID")
 YIELD_VARIABLE = "OMPI_MCA_mpi_yield_when_idle"
 OWN_RUN_ID = "_HPCDL_RUN_ID"
 """hpcdl run repeats its TORCHELASTIC_RUN_ID here, so that it is not mistaken for torchrun."""

@@ -39,8 +39,6 @@ from hpcdl.kernel.instructions import (
 from hpcdl.kernel.twin import SPIN_NS, Queue, Routine, Run
 from hpcdl.utils.locks import TryLock
 
-KEPT_MESSAGES = 64
-"""A longer program keeps no requests unless it is persistent: MPICH 4 has 2**18 in all."""
 PROBE_NS, FOLLOW_NS, CROWDED_NS, SLICE_NS = 2_000, 150_000, 4_000, 50_000_000
 HEADER = Struct("QQ")
 CLOCK = Struct("q")

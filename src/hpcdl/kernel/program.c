@@ -1,7 +1,7 @@
 /* Programs: lines read once from Python, and the persistent requests that they keep. */
 #include "kernel.h"
 
-enum { KEPT_MESSAGES = 64 }; /* as in port_twin.py */
+enum { KEPT_MESSAGES = 64 }; /* a longer program keeps no requests unless it is persistent: MPICH 4 has 2**18 in all */
 
 Py_ssize_t kept_requests;
 

@@ -194,21 +194,21 @@ class Backup(Order):
         return [worker for worker in self.waiting if worker not in self._contributed]
 
 
-def require_backups(backups: int, workers: int, name: str = "backups") -> None:
-    """Raise ValueError unless 0 <= backups < workers. `name` is the option's name in the message."""
+def require_backups(backups: int, workers: int) -> None:
+    """Raise ValueError unless 0 <= backups < workers."""
     if backups < 0:
-        raise ValueError(f"{name} must be at least 0, got {backups}")
+        raise ValueError(f"backups must be at least 0, got {backups}")
     if backups >= workers:
-        raise ValueError(f"{name} must be less than the number of workers ({workers}), got {backups}")
+        raise ValueError(f"backups must be less than the number of workers ({workers}), got {backups}")
 
 
-def softsync_group(softsync: int | None, workers: int, name: str = "softsync") -> int:
+def softsync_group(softsync: int | None, workers: int) -> int:
     """Return the number of gradients per update for n-softsync: workers // softsync, or 1 if `softsync` is None.
 
-    Raise ValueError unless 1 <= softsync <= workers. `name` is the option's name in the message.
+    Raise ValueError unless 1 <= softsync <= workers.
     """
     if softsync is not None and not 1 <= softsync <= workers:
-        raise ValueError(f"{name} must be from 1 to the number of workers ({workers}), got {softsync}")
+        raise ValueError(f"softsync must be from 1 to the number of workers ({workers}), got {softsync}")
     return workers // (softsync or workers)
 
 

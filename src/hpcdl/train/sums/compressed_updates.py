@@ -19,9 +19,7 @@ if TYPE_CHECKING:
     from hpcdl.train.config.recipe import Recipe
 
 
-def update_compression(
-    config: TrainConfig, *, decay: float | None = None, momentum: float | None = None
-) -> UpdateCompression | None:
+def update_compression(config: TrainConfig, *, momentum: float | None = None) -> UpdateCompression | None:
     """Return a new compression as the mode's options ask for it, or None. `momentum` replaces the recipe's for DGC."""
     mode = config.mode
     if not isinstance(mode, CompressedConfig):  # a strategy of the user's own
@@ -29,7 +27,7 @@ def update_compression(
     method = config.make_compression(clips=False, momentum=momentum)  # --clip-norm applies to each step's gradient
     if method is None and mode.wire_dtype is None:
         return None
-    return UpdateCompression(method, wire_dtype=torch_dtype(mode.wire_dtype), decay=decay)
+    return UpdateCompression(method, wire_dtype=torch_dtype(mode.wire_dtype))
 
 
 def recipe_for_compression(compression: UpdateCompression | None, recipe: Recipe, *, clips_sum: bool = False) -> Recipe:
