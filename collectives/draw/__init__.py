@@ -6,24 +6,12 @@
 (Held(ranks=frozenset({0}), sum='0'), Held(ranks=frozenset({0, 1}), sum='0+1'))
 """
 
-from .frames import Drawing, Held, Message, drawn, evenly, in_rounds
-from .page import packed_schedule, page_data
+from .frames import drawn, evenly, in_rounds
+from .page import page_data
 from .svg import svg
 from .text import text
 
-__all__ = [
-    "MOST_RANKS",
-    "Drawing",
-    "Held",
-    "Message",
-    "drawn",
-    "evenly",
-    "in_rounds",
-    "packed_schedule",
-    "page_data",
-    "svg",
-    "text",
-]
+__all__ = ["MOST_RANKS", "drawn", "evenly", "in_rounds", "page_data", "svg", "text"]
 
 MOST_RANKS = 64
 """More columns than this are not told apart on a screen."""

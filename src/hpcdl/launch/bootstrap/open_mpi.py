@@ -10,11 +10,12 @@ import sys
 import threading
 from collections.abc import Sequence
 
+from hpcdl.comm.launch import OPEN_MPI
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import placeholder, process
 from hpcdl.launch.bootstrap.exchange import Message
 from hpcdl.launch.options import UsageError
-from hpcdl.launch.torchrun.supervisor import OPEN_MPI, mpiexec
+from hpcdl.launch.torchrun.supervisor import mpiexec
 
 START_S = 120.0
 

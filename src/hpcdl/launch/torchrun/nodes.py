@@ -23,7 +23,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from hpcdl.comm.launch import LAUNCHERS, SRUN, classify
+from hpcdl.comm.launch import HYDRA, INTEL, LAUNCHERS, OPEN_MPI, SRUN, classify
 from hpcdl.launch.options import Options, UsageError
 from hpcdl.launch.torchrun import agent, supervisor
 from hpcdl.launch.torchrun.rendezvous import SECRET, Link, Member
@@ -99,7 +99,7 @@ class FirstLauncher:
         hosts = ",".join(f"{name}:{count}" for name, count in counts.items())
         words, vendor = supervisor.mpiexec()
         self._vendor = vendor
-        if vendor == supervisor.OPEN_MPI:
+        if vendor == OPEN_MPI:
             # Each setting under its name in Open MPI 5, and in 4.
             for prefix, plm, runtime in ("PRTE", "ssh", "prte"), ("OMPI", "rsh", "orte"):
                 settings = {"plm": plm, f"plm_{plm}_agent": ssh, f"plm_{plm}_no_tree_spawn": "1", "ras": "^slurm"}
@@ -107,11 +107,11 @@ class FirstLauncher:
                 settings["odls_base_num_threads"] = "0"  # a rank ends with the thread that has started it: agent.py
                 os.environ.update({f"{prefix}_MCA_{name}": value for name, value in settings.items()})
             words += ["--host", hosts, "--map-by", "slot:OVERSUBSCRIBE", "--wdir", "/"]
-        elif vendor in (supervisor.HYDRA, supervisor.INTEL):
-            launcher = "-bootstrap" if vendor == supervisor.INTEL else "-launcher"
+        elif vendor in (HYDRA, INTEL):
+            launcher = "-bootstrap" if vendor == INTEL else "-launcher"
             words += [launcher, "ssh", f"{launcher}-exec", ssh, "-localhost", self._address]
             words += ["-genvnone", "-wdir", "/"]
-            if vendor == supervisor.HYDRA:
+            if vendor == HYDRA:
                 words += ["-hosts", hosts, "-rmk", "user"]
             else:  # Intel MPI ignores the counts after -hosts
                 machines = Path(ssh).with_name("machines")
@@ -158,7 +158,7 @@ class FirstLauncher:
         """Return the job's status. Open MPI's mpiexec also returns 0 when it has lost a node's daemon."""
         if self.lost:
             return 1
-        if of_mpiexec or self._vendor != supervisor.OPEN_MPI:
+        if of_mpiexec or self._vendor != OPEN_MPI:
             return of_mpiexec
         try:
             return int(any(each.get(timeout=PATIENCE_S) for each in self._daemon_statuses.values()))

@@ -18,19 +18,6 @@ from typing import Any
 from hpcdl.comm.launch import HYDRA, INTEL, OPEN_MPI
 from hpcdl.launch.options import UsageError
 
-__all__ = [
-    "HYDRA",
-    "INTEL",
-    "OPEN_MPI",
-    "handle_signals",
-    "kill_mpiexec",
-    "mpiexec",
-    "signalled",
-    "start",
-    "stop",
-    "supervise",
-]
-
 TERMINATING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 PR_SET_PDEATHSIG = 1
 

@@ -28,8 +28,6 @@ from hpcdl.torch.objects import as_bytes, check_consistent
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["CheckpointError", "Stateful", "contents", "describe_difference", "digest", "plain"]
-
 PLAIN_TYPES = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device}
 
 

@@ -16,18 +16,7 @@ from hpcdl.train.callbacks.trackers import ReportTo
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
 
-__all__ = [
-    "Callback",
-    "Checkpointer",
-    "Divergence",
-    "EarlyStopping",
-    "Evaluator",
-    "JsonLog",
-    "KeepBest",
-    "Output",
-    "Preemption",
-    "TensorBoard",
-]
+__all__ = ["Callback", "Checkpointer", "JsonLog", "KeepBest", "Output", "Preemption"]
 
 
 def make_callbacks(config: TrainConfig, user_callbacks: Iterable[Callback]) -> list[Callback]:
