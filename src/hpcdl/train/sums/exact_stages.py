@@ -150,7 +150,7 @@ class _CarryOverHooks(PassHooks):
     """Carries a micro-batch's random state and the gradients of tied weights from stage to stage."""
 
     def __init__(self, sums: ExactStageSums, numbers: list[int], states: list[Any]) -> None:
-        self._exact, self._pipeline, self._tied = sums.exact, sums.layout.pipeline, sums.tied
+        self._exact, self._tied = sums.exact, sums.tied
         self._stage, self._numbers, self._states = sums.strategy.module, numbers, states
 
     @contextmanager
