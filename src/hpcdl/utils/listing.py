@@ -4,10 +4,10 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 
 
-def join_first_few(names: Sequence[str], most: int) -> str:
-    """Join the first `most` names with commas, and append how many more there are."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more
+def join_first_few(names: Sequence[str], limit: int) -> str:
+    """Join the first `limit` names with commas, and append how many more there are."""
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
 
 
 def format_runs(numbers: Iterable[int]) -> list[str]:
