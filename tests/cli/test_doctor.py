@@ -153,6 +153,7 @@ def worst(findings: Iterable[Finding]) -> Finding:
     return max(findings, key=lambda each: LEVELS.index(each.level))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("findings", "level", "words"), [(list(seen), *said) for seen, *said in SEEN_AND_SAID])
 def test_what_is_seen_is_judged_and_said(findings: list[Finding], level: str, words: str) -> None:
     found = worst(findings)

@@ -9,6 +9,7 @@ from hpcdl.cli.main import main
 SOURCE = "from hpcdl.collectives.algorithms.ring import ring as mine\n"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "line",
     [

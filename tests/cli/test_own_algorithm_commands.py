@@ -58,6 +58,7 @@ def test_verify_takes_lists_and_ranges_and_leaves_out_what_cannot_run(told):
         assert told(f"verify {words}")[:2] == (2, ""), words
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", ["", "--compiled --n 7"])
 def test_verify_gives_two_verdicts(told, options):
     status, out, _ = told(f"verify {named('trivance')} 3 {options}")
@@ -85,6 +86,7 @@ def seconds_of(file):
     }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", ["", "--late 3:10us", "--topology fat-tree:nodes=2,uplinks=1", "--simgrid"])
 def test_simulate_takes_the_schedule_of_each_size(told, tmp_path, options):
     if options == "--simgrid" and not shutil.which("smpirun"):
@@ -107,6 +109,7 @@ def test_a_training_step_takes_the_schedule_of_each_bucket(told, options):
     assert by_count == by_length != []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", ["--bytes 1KiB", "--bytes 1KiB --late 0:1ms", MODEL])
 def test_simulate_leaves_out_what_cannot_serve_the_ranks(told, options):
     status, out, _ = told(f"simulate --nodes 3x1 --algorithms ring,halving,binary_blocks {options}")

@@ -61,6 +61,7 @@ def test_every_form_of_a_tuning_table_is_read(tmp_path, form):
     assert table.read(file).text() == text
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", READERS)
 def test_another_programs_file_is_refused_in_one_line(told, command):
     others = b'{"loss": 1}\n', b"epoch 1: loss 0.5\n", b"[1, 2]", b"\x89PNG\0\0\xff", b"", gzip.compress(b"a" * 99)[:-9]

@@ -53,6 +53,7 @@ def test_on_one_switch_simgrid_takes_the_textbooks_time_for_a_users_schedule(tim
     assert found["racks_star.py:idle"] == -1
 
 
+@pytest.mark.thorough
 @needs_simgrid
 @pytest.mark.parametrize(
     "network",
@@ -108,6 +109,7 @@ def test_a_topology_slows_what_crosses_it(times: Times, capsys: pytest.CaptureFi
     assert efficiencies[0] > 1.5 * efficiencies[1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("words", "message"),
     [

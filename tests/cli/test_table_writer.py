@@ -23,6 +23,7 @@ def add_layouts(file, first):
         update(file, Table(rules=[rule("ring", [8], nodes=(ranks,))], made=MADE))
 
 
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_jobs_that_write_at_once_lose_nothing(tmp_path):
     fork = multiprocessing.get_context("fork")

@@ -21,6 +21,7 @@ LATE = Fraction(7, 10**3)
 WHOLE = Span(0, 1)
 
 
+@pytest.mark.thorough
 def test_at_powers_of_two_clock_and_closed_form_are_the_textbooks_to_the_last_digit() -> None:
     alpha, beta, gamma = NEAR
     for size in (1, 2, 4, 8, 16, 32, 64):
@@ -173,6 +174,7 @@ def test_playing_one_of_the_ranks_that_are_alike_gives_the_times_of_playing_all(
         assert short.ends(N, NEAR, FAR) == Clock(short.schedule, alike=False).ends(N, NEAR, FAR), name
 
 
+@pytest.mark.thorough
 def test_thousands_of_ranks_that_are_alike_can_be_played() -> None:
     assert clock("ring", (2048,)).time(N, NEAR) == seconds(find("ring", 2048).cost(2048, N), NEAR)
 

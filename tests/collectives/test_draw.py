@@ -62,6 +62,7 @@ def test_the_messages_drawn_are_those_counted_and_the_end_is_what_playing_gives(
                 assert held.ranks == {int(each) for each in held.sum.replace("(", "").replace(")", "").split("+")}
 
 
+@pytest.mark.thorough
 def test_a_ranks_rounds_keep_their_order_and_stay_whole() -> None:
     for asked in schedules(13, "reduce_scatter") + schedules(13):
         common = in_rounds(asked)
@@ -173,6 +174,7 @@ def listed(asked: Schedule) -> list[tuple[int, ...]]:
     return [(at, one.source, one.target, *one.span, int(one.adds)) for at, messages in rounds for one in messages]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", ["allreduce", "broadcast"])
 def test_the_page_is_given_every_algorithms_messages(collective: str) -> None:
     data: Any = page_data(evenly("ring", 5, collective=collective, root=3), 9)
@@ -188,6 +190,7 @@ def test_the_page_is_given_every_algorithms_messages(collective: str) -> None:
             assert messages == listed(asked), asked
 
 
+@pytest.mark.thorough
 def test_the_page_opens_on_what_was_asked_for_though_it_is_no_usual_one() -> None:
     asked = schedule("by_node:folded", 12, 1000, nodes=[3, 4, 5])
     data: Any = page_data(asked, 3)
@@ -211,6 +214,7 @@ def test_the_command_prints_or_writes(capsys: Any, monkeypatch: pytest.MonkeyPat
     assert (tmp_path / "tree.svg").read_text() == svg(drawn(asked))
 
 
+@pytest.mark.thorough
 def test_functions_of_ones_own_are_drawn_and_simulated(
     capsys: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -232,6 +236,7 @@ def test_a_page_needs_nothing_but_itself() -> None:
     assert "default-src 'none'" in page and "eval" not in page
 
 
+@pytest.mark.thorough
 def test_the_pictures_in_the_docs_are_as_they_would_be_drawn_now() -> None:
     script = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "pictures.py"))
     assert script["stale"]() == []

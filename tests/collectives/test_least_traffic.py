@@ -80,6 +80,7 @@ def allowed(collective, name, nodes, counts, kind):
     return 1.05
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["private", "device"])
 @pytest.mark.parametrize("sizes", [(2, 2), (4, 4), (2, 2, 2), (2, 2, 1), (8, 1, 1, 1), (4,) * 4, (2,) * 12], ids=str)
 def test_the_calls_of_sharded_training_send_the_least(sizes, kind):
@@ -91,6 +92,7 @@ def test_the_calls_of_sharded_training_send_the_least(sizes, kind):
             assert ratio <= 1.05, (collective, name, nodes)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("collective", "sizes", "kind"),
     [("allgather", (2,) * 43, "private"), ("reduce_scatter", (2,) * 47, "private"), ("allgather", (2,) * 32, "device")],
@@ -122,6 +124,7 @@ def test_every_collective_sends_the_least_on_any_nodes(most_nodes, draws):
         assert ratio <= allowed(collective, name, nodes, counts, kind), (collective, name, kind, nodes, counts)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["by_node", "by_node:stream", "by_node:direct", "stream"])
 def test_schedules_in_the_owners_lanes_are_right(name):
     dice = random.Random(name)

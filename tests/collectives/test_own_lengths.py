@@ -128,6 +128,7 @@ def raised(proof, *arguments, **options):
     return ""
 
 
+@pytest.mark.thorough
 def test_shares_and_remembered_patterns_agree_with_the_whole_proof(monkeypatch):
     monkeypatch.setattr(custom_proof, "FEW_RANKS", 1)
     monkeypatch.setattr(custom_proof, "MOST_STEPS", 0)

@@ -14,7 +14,7 @@ from hpcdl.tuning.model import BUILT_IN, Shape, predict
 
 
 @pytest.mark.parametrize("collective", ["reduce_scatter", "allgather", "reduce", "broadcast"])
-@pytest.mark.thorough(only="allgather")
+@pytest.mark.thorough
 def test_programs_are_those_found_by_playing_every_rank(collective):
     chance = random.Random(collective)
     for _ in range(15):

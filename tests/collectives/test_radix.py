@@ -19,6 +19,7 @@ def random_nodes(chance, count, most=3):
     return collectives.packed(sizes, ranks), len(ranks)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_every_collective_is_right_on_any_nodes(collective):
     chance = random.Random(collective)

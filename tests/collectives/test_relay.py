@@ -32,6 +32,7 @@ def delivered(algorithm, size, to_all):
     return held, sent
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [*range(1, 10), 13])
 def test_every_parcel_arrives_once_and_by_the_schedules_own_links(size):
     nodes = collectives.packed([size - size // 2, size // 2][: 1 + (size > 1)], range(size))

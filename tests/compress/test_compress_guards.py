@@ -54,6 +54,7 @@ def train(model, optimizer, comm, steps, before_step=lambda: None):
     return weights(model)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("make", [HEAVY, ADAM, partial(LARS, lr=1)], ids=["sgd", "adam", "lars"])
 def test_a_second_momentum_is_refused_unless_the_optimiser_is_passed(comm, make):
     model = DistributedDataParallel(network(), comm)
@@ -228,6 +229,7 @@ def test_only_a_scaler_in_use_is_refused_whatever_the_garbage_collector_sees(com
         scaled_step(model, optimizer, scaler, comm)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_created_first", [True, False])
 def test_a_resumed_run_has_the_same_bits_though_nobody_saved_the_residuals(comm, folder, is_created_first):
     first, second = (DistributedDataParallel(network(), comm) for _ in range(2))

@@ -135,7 +135,7 @@ def dgc(density: float = 0.1, **options: Any) -> DGC:
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("masking", "nesterov"), [(True, False), (True, True), (False, False), (False, True)])
-@pytest.mark.thorough(but="True-False")
+@pytest.mark.thorough
 def test_velocity_is_what_is_sent_and_masked_where_it_was(comm: MPI.Intracomm, masking: bool, nesterov: bool) -> None:
     """Algorithm 7 on paper, element by element; without masking, what was sent and V are the sum of all U."""
     method, wire = dgc(masking=masking, nesterov=nesterov, value_dtype=torch.float32), Wire(comm)

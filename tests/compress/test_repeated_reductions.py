@@ -159,6 +159,7 @@ def test_accumulation_under_no_sync_gives_the_uncompressed_result(comm, wrap, cl
     torch.testing.assert_close(*map(flat, models))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("exchange", ["flat", "by_node"])
 @pytest.mark.parametrize("second_pass", ["ab", "b"])
 def test_a_gradient_that_is_cleared_before_its_step_does_no_harm(comm, wrap, exchange, second_pass):

@@ -44,17 +44,20 @@ def run(program: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     exec(compile(program, str(file), "exec"), {"__name__": "__main__", "__file__": str(file)})
 
 
+@pytest.mark.thorough
 @started_on(1)
 def test_a_program_for_one_process_runs(block: pages.Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run(block.text, tmp_path, monkeypatch)
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(2)
 @started_on(2)
 def test_a_program_for_two_ranks_runs(block: pages.Block, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run(block.text, folder, monkeypatch)
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(3)
 @started_on(3)
 def test_a_program_for_three_ranks_runs(block: pages.Block, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,6 +125,7 @@ def test_a_program_that_loses_or_gains_ranks_runs(block: pages.Block, tmp_path: 
     assert done.returncode == 0 and "Error" not in done.stderr, done.stderr  # a rank that raises is lost, and no more
 
 
+@pytest.mark.thorough
 def test_the_first_one_runs_for_a_reader_who_has_set_nothing(tmp_path: Path) -> None:
     first = next(block for block in BLOCKS if block.page.name == "using.md")
     (tmp_path / "sum.py").write_text(first.text)
@@ -132,6 +136,7 @@ def test_the_first_one_runs_for_a_reader_who_has_set_nothing(tmp_path: Path) -> 
     assert (done.returncode, done.stderr) == (0, "") and first.start == (2, "sum.py")
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(
     ("example", "says"),

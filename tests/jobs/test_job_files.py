@@ -54,7 +54,7 @@ SAVING = "--checkpoint checkpoints-7 --checkpoint-every 100 --resume"
 
 
 @pytest.mark.exhaustive(but=["run", "train"])
-@pytest.mark.thorough(but="train")
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "words", "line"),
     [

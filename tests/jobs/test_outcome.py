@@ -15,6 +15,7 @@ def report_of(ends, *signals, size=2, is_certain=False, is_listening=True):
     return Report(is_certain, size * bool(ends), started, is_listening, {*signals} - {0}, known)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("name", "launcher"), CASES)
 def test_the_evidence_of_each_ending_gives_its_state(name, launcher):
     row = TABLE[name]

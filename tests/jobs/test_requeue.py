@@ -117,6 +117,7 @@ LAUNCHES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("history", HISTORIES)
 def test_container_sbatch_has_the_same_rule(tmp_path, history):
     for number, letter in enumerate(history, 1):

@@ -68,6 +68,7 @@ def unaligned(data):
     return memoryview(bytearray(b"\0" + data))[1:]
 
 
+@pytest.mark.thorough
 def test_every_bit_survives_and_all_implementations_give_the_same_code(code):
     for dtype, raw, coded in cases():
         assert code.pack(dtype, unaligned(raw)) == coded, (dtype, len(raw))

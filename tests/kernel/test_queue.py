@@ -72,6 +72,7 @@ def programs(modules, dice, monkeypatch):
     return calls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", ["cc", "nn", "cn", "ccc", "nnn", "ncncc"])
 def test_ranks_may_run_ahead_of_each_other_in_any_order(ranks, monkeypatch):
     modules, dice = modules_of(ranks), np.random.default_rng(list(ranks.encode()))

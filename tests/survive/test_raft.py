@@ -351,6 +351,7 @@ PLANTED: dict[str, tuple[dict[str, Any], Schedule, str]] = {
 # fmt: on
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mistake", PLANTED)
 def test_a_planted_mistake_is_seen_and_without_it_its_schedule_is_lawful(mistake: str) -> None:
     methods, schedule, law = PLANTED[mistake]

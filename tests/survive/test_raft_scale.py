@@ -13,6 +13,7 @@ sys.path.append(str(ROOT))
 from benchmarks.techniques.elections.run import simulate
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("size", [128, pytest.param(1024, marks=pytest.mark.thorough)])
 @pytest.mark.exhaustive(only="1024")

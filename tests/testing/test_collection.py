@@ -72,6 +72,7 @@ def test_the_mark_timeout_overrides_the_setting_and_0_is_no_limit(tmp_path):
     assert [*map(time_limit_s, collect(tmp_path, "-o", "ranks_timeout=0").items)] == [none_s, 0.5, 300, none_s]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("table", ["tool.pytest.ini_options", "tool.pytest"])
 @pytest.mark.parametrize(("ranks", "sizes"), [("3", [3]), ("[1, 3]", [1, 3]), ("'1 3'", [1, 3]), ("['3']", [3])])
 def test_settings_in_toml_may_be_numbers_lists_or_text(tmp_path, table, ranks, sizes):
@@ -446,6 +447,7 @@ ASKED = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", ASKED)
 def test_each_number_of_ranks_that_may_have_selected_tests_is_asked_once_for_all_files(tmp_path, monkeypatch, case):
     source, words, sizes = ASKED[case]
@@ -471,6 +473,7 @@ UNSEEN = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_loaded_mpi", [False, True])
 @pytest.mark.parametrize("case", UNSEEN)
 def test_a_project_that_has_loaded_mpi_is_asked_for_the_files_that_it_ignores(

@@ -33,6 +33,7 @@ def torchs_sgd(rates: Iterable[float], *, weight_decay: float = 0.0, k: float = 
     return path
 
 
+@pytest.mark.thorough
 def test_r1_a_loss_times_k_is_a_rate_times_k_only_without_weight_decay() -> None:
     for weight_decay in (0.0, 0.25):
         of_rate = torchs_sgd([4 * rate for rate in RATES], weight_decay=weight_decay)

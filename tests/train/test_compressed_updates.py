@@ -106,7 +106,7 @@ def test_local_sgd_loses_nothing_and_all_ranks_continue_from_one_model(comm, nam
 
 @pytest.mark.parametrize("name", ["topk", "qsgd", "powersgd", "signsgd", "dgc", "bf16"])
 @pytest.mark.parametrize("kind", [ElasticAveraging, Gossip])
-@pytest.mark.thorough(but="ElasticAveraging-topk")
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only=["np4", "qsgd", "signsgd"])
 def test_easgd_and_gossip_keep_their_sum_and_bring_the_ranks_together(comm, kind, name):
     model = network()

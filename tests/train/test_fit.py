@@ -142,7 +142,7 @@ def test_exact_sums_of_padded_labels_have_the_same_bits_on_any_ranks(comm):
 
 
 @pytest.mark.parametrize("mode", ["sync", "overlap"])
-@pytest.mark.thorough(but="sync")
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad:UserWarning")
 def test_a_loss_may_use_attributes_submodules_and_reentrant_checkpoints(comm, mode):
     def loss(model, batch):
@@ -155,6 +155,7 @@ def test_a_loss_may_use_attributes_submodules_and_reentrant_checkpoints(comm, mo
     torch.testing.assert_close(flat(result.model), plain_loop()[0], rtol=0, atol=1e-12)
 
 
+@pytest.mark.thorough
 def test_an_idle_rank_changes_no_running_statistics(comm):
     x, y = tokens()
     normed = Task("normed", lambda: nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3)).double(), (x[1:, 0], y[1:, 0]))
@@ -280,6 +281,7 @@ def test_what_cannot_be_watched_is_named(comm, folder):
     assert (folder / "model.safetensors").exists()  # the work so far is not lost
 
 
+@pytest.mark.thorough
 def test_a_diverged_run_fails_and_writes_no_model(comm, folder):
     broken = task(loss=lambda model, batch: model(batch[0]).sum() * math.nan)
     result = fit(broken, config(output=folder / "out", checkpoint=folder / "saved"), comm, check=False)

@@ -39,6 +39,7 @@ def blocking(path):
     return on("on_step", block)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("cause", ["cannot save the model", "diverged", "below the target", "rejected"])
 def test_a_failed_run_raises_on_all_ranks(comm, folder, mode, cause):

@@ -77,6 +77,7 @@ def test_a_second_job_is_refused_on_all_its_ranks_until_the_first_has_ended(comm
     assert fit(TASK, resuming, comm).status == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("command")  # which restores the logger
 def test_the_command_is_refused_and_the_running_jobs_model_can_be_evaluated(comm, folder, capsys, monkeypatch):
     with running_job(comm, folder) as job:

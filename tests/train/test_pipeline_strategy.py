@@ -179,7 +179,7 @@ class Join(nn.Linear):
 
 
 @pytest.mark.parametrize("frozen", [False, True])
-@pytest.mark.thorough(but="False")
+@pytest.mark.thorough
 def test_stages_may_pass_any_structure_or_be_frozen(comm, folder, frozen):
     def make():
         torch.manual_seed(0)

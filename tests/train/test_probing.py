@@ -207,6 +207,7 @@ def test_a_collator_gets_the_global_batch_and_not_two_ranks_parts(comm):
     assert sizes == {48, 16}
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("kind", ["indexed", "stream"])
 def test_a_collator_gets_only_batches_of_this_run_or_of_one_process(comm, kind):
@@ -304,6 +305,7 @@ def test_a_divided_model_that_cannot_be_copied_is_refused_unless_it_is_allowed(c
     assert fit(task, config(allow="loss", **LAYOUTS[layout]), comm).status == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("make", [network, zero_head])
 def test_cross_entropies_with_one_divisor_count_as_one(comm, make):
     def loss(model, batch):

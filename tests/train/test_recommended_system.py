@@ -228,6 +228,7 @@ def test_options_that_contradict_the_optimiser_are_refused(comm, method, make, w
         own_loop(comm, method, make)
 
 
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only="np2")
 def test_signs_with_feedback_are_clipped(comm):
     mode, recipe = SyncConfig(compress=SignSGDConfig(feedback=True)), {"optimizer": "sgd", "lr": 1.0, "momentum": 0.0}

@@ -76,6 +76,7 @@ TRAININGS = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("training", TRAININGS)
 def test_the_script_draws_as_if_it_had_not_trained(comm, training):
     seed_script(3)

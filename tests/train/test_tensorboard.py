@@ -37,6 +37,7 @@ def read_events(file, scratch):
     return events
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_starts_a_file_that_supersedes_later_steps(comm, folder, tmp_path):
     for epochs in (2, 3):
         result = fit(TASK, config(epochs=epochs, log_dir=folder, checkpoint=folder / "saved", resume=True), comm)

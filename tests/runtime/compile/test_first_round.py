@@ -39,6 +39,7 @@ def test_the_check_adds_no_network_round(name, sizes):
         assert "a call" in prove(*call)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("name", "sizes"), CASES, ids=str)
 def test_the_data_between_nodes_and_within_them_is_the_schedules(name, sizes):
     nodes, sent, scheduled = nodes_of(sizes), Counter(), Counter()
@@ -73,7 +74,7 @@ def test_the_count_of_rounds_is_that_of_the_textbook():
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.thorough(only="1")
+@pytest.mark.thorough
 def test_any_opening_gives_the_schedules_bits(seed):
     dice, riding = random.Random(seed), 0
     for _ in range(25):

@@ -40,6 +40,7 @@ def test_a_long_piece_is_sent_from_the_input_before_the_only_copy(collective, n)
     assert (type(send), send.buffer, type(copy)) == (Isend, X, Move)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_calls_on_both_sides_of_the_threshold_are_compiled_right(collective):
     for size, n, dtype, has_out in product((2, 3), (0, 1, 4001, 12_001), ("float32", "bfloat16"), (False, True)):

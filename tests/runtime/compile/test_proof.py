@@ -47,6 +47,7 @@ def random_call(dice):
     return signatures_of(template, size, has_out=has_out), positions
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in (1, 2, 3))])
 @pytest.mark.exhaustive(only=["2", "3"])
 def test_random_calls_are_compiled_right(seed, monkeypatch):
@@ -118,6 +119,7 @@ def test_compiling_and_proving_need_no_mpi():
     assert done.returncode == 0 and "compiled right" in done.stdout, done.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fault", PLANTED)
 def test_a_fault_in_a_writer_is_caught(fault, monkeypatch, capsys):
     *where, words, reason = PLANTED[fault]
@@ -130,6 +132,7 @@ def test_a_fault_in_a_writer_is_caught(fault, monkeypatch, capsys):
     assert re.search(reason or "", said) and re.search(r"rank \d", said), said
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("collective", ["alltoallv", "allgatherv", "gatherv", "scatterv", "allreduce"])
 def test_a_call_that_may_run_other_code_is_not_called_right(collective, monkeypatch, capsys):
     if collective == "allreduce":

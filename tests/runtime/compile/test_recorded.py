@@ -11,6 +11,7 @@ SAMPLE = [2, 4, 7, 17]
 SIZES = {"3": [3], "sample": SAMPLE, "others": [size for size in range(1, 18) if size not in (3, *SAMPLE)]}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("sizes", SIZES.values(), ids=SIZES)
 @pytest.mark.exhaustive(but="3")
 def test_the_scripts_and_routines_are_those_recorded(sizes):

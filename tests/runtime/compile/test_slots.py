@@ -193,6 +193,7 @@ def test_ranks_need_not_be_in_the_same_round(short_slots):
     check(signatures_of(template, 4, has_out=False), numbered((4,)), random.Random(0))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("n", [25 << 18, 64 << 20, (64 << 20) - 12345, 100_000_003])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize(

@@ -233,6 +233,7 @@ def test_a_dropped_checkpoint_does_not_displace_a_newer_one(comm, folder):
     assert load_checkpoint(folder, model=adapted(0), comm=comm).step == 2
 
 
+@pytest.mark.thorough
 def test_a_dropped_checkpoint_is_left_to_its_own_communicator(comm, folder):
     path = start_checkpoint(folder / "first", model=adapted(0), comm=comm).path
     gc.collect()

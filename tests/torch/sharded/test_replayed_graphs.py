@@ -80,6 +80,7 @@ def trained(comm, loop, options=None):
     return model.state_dict()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("loop", ["plain", "zeros", "clip", "skip", "scaler"])
 @pytest.mark.parametrize(
     "options", [{}, {"share_parameters": False}, {"share_parameters": False, "overlap": True}], ids=str
