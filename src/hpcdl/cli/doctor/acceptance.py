@@ -15,20 +15,7 @@ from hpcdl.cli.bench.host_cases import BenchOptions
 from hpcdl.cli.bench.nccl import why_not_on_these_gpus
 from hpcdl.cli.bench.routes import Group, gpus_of, plan_on, split_groups
 from hpcdl.cli.doctor.ddp_step import by_hpcdl, by_torch
-from hpcdl.cli.doctor.gpu_checks import (
-    FELL_BACK,
-    INCORRECT,
-    IPC,
-    LEFT_OUT,
-    NCCL,
-    POINTERS,
-    ROUTES,
-    STAGED,
-    Case,
-    Result,
-    algorithms,
-    checks,
-)
+from hpcdl.cli.doctor.gpu_checks import FELL_BACK, INCORRECT, LEFT_OUT, ROUTES, Case, Result, algorithms, checks
 from hpcdl.cli.doctor.progress import Progress
 from hpcdl.cli.doctor.routes import NO_POINTERS, about_setup
 from hpcdl.cli.doctor.verdict import Entry, Results
@@ -36,6 +23,7 @@ from hpcdl.cli.doctor.watch import IMPORT_S, PHASE_S
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
 from hpcdl.runtime.gpu.nccl.library import NcclUnavailable
+from hpcdl.runtime.gpu.route import IPC, NCCL, POINTERS, STAGED
 from hpcdl.tuning.units import show_bytes
 
 if TYPE_CHECKING:

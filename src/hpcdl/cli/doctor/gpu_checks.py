@@ -13,13 +13,14 @@ from hpcdl.cli.bench.gpu import Gpu
 from hpcdl.cli.bench.measure import MOST_CALLS, Competitor, Contents, count_wrong, measure, timed
 from hpcdl.cli.bench.on_device import Mirrored, competitor, mpi_allreduce, usual_algorithms
 from hpcdl.cli.bench.routes import forced, nccl_allreduce, plan_on
+from hpcdl.runtime.gpu.route import IPC, NCCL, POINTERS, STAGED
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.arrays.host import Array
 
-STAGED, NCCL, POINTERS, IPC = ROUTES = "staged", "NCCL", "device pointers", "CUDA IPC"
+ROUTES = STAGED, NCCL, POINTERS, IPC
 """In the order of the run: a crash on one route loses the later ones, so the least likely to crash comes first."""
 CORRECT, INCORRECT, FELL_BACK, LEFT_OUT = "right", "WRONG", "fell back", "left out"
 

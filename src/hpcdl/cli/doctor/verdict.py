@@ -6,19 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hpcdl.cli.doctor.gpu_checks import (
-    CORRECT,
-    FELL_BACK,
-    INCORRECT,
-    IPC,
-    LEFT_OUT,
-    NCCL,
-    POINTERS,
-    ROUTES,
-    STAGED,
-    Result,
-)
+from hpcdl.cli.doctor.gpu_checks import CORRECT, FELL_BACK, INCORRECT, LEFT_OUT, ROUTES, Result
 from hpcdl.cli.doctor.report import ERROR, WARNING, Finding, pluralise
+from hpcdl.runtime.gpu.route import IPC, NCCL, POINTERS, STAGED
 from hpcdl.tuning.units import columns, show_bytes, show_seconds
 
 RANKED_BY = "ring", "auto"
