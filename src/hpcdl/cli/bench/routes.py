@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import groupby, product
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import hpcdl
 from hpcdl import settings
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
     from hpcdl.runtime.plan import Plan
 
-Result = TypeVar("Result")
-
 ROUTES = STAGED, POINTERS, IPC, NCCL
 BY_NAME, DIRECTLY = 'algorithm="nccl"', "NCCL alone"
 """The column titles of NCCL's all-reduce: called through hpcdl, and called directly."""
@@ -50,25 +48,6 @@ def gpus_of(comm: MPI.Intracomm, options: BenchOptions) -> tuple[list[Gpu], list
             # Keep the cause in parentheses, and drop the advice that follows it.
             problems.append(str(reason).partition("): ")[0] + ")")
     return gpus, problems
-
-
-def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
-    """Return the groups of ranks to measure, by title: two ranks of one node, two on different nodes, and all.
-
-    A group is left out if the job has no such ranks, and the last one if there are only two ranks.
-    """
-    from hpcdl.comm.channel import channel
-
-    nodes = channel(comm).nodes
-    pair = next((node[:2] for node in nodes if len(node) > 1), None)
-    groups: dict[str, Sequence[int]] = {}
-    if pair:
-        groups["2 of a node"] = pair
-    if len(nodes) > 1:
-        groups["2 nodes"] = nodes[0][0], nodes[1][0]
-    if comm.size > 2:
-        groups[f"all {comm.size}"] = range(comm.size)
-    return groups
 
 
 @contextmanager
@@ -181,18 +160,33 @@ class Group(NamedTuple):
     comm: MPI.Intracomm
     """On a member, the members; on another rank, the others."""
 
-    def run(self, world: MPI.Intracomm, work: Callable[[MPI.Intracomm], Result]) -> Result:
+    def run[Result](self, world: MPI.Intracomm, work: Callable[[], Result]) -> Result:
         """Call `work` on the members, and return the first one's result on all ranks (a collective call)."""
-        result = work(self.comm) if world.rank in self.ranks else None
+        result = work() if world.rank in self.ranks else None
         rest(world)
         return cast("Result", watched(world).bcast(result, self.ranks[0]))
 
 
 def split_groups(comm: MPI.Intracomm) -> list[Group]:
-    """Return the groups to measure, each with a new communicator (a collective call)."""
+    """Return the groups to measure: two ranks of one node, two on different nodes, and all (a collective call).
+
+    Each has a new communicator. A group is left out if the job has no such ranks, and the last one if there are only
+    two ranks.
+    """
+    from hpcdl.comm.channel import channel
+
+    nodes = channel(comm).nodes
+    pair = next((node[:2] for node in nodes if len(node) > 1), None)
+    members: dict[str, Sequence[int]] = {}
+    if pair:
+        members["2 of a node"] = pair
+    if len(nodes) > 1:
+        members["2 nodes"] = nodes[0][0], nodes[1][0]
+    if comm.size > 2:
+        members[f"all {comm.size}"] = range(comm.size)
     return [
         Group(title, ranks, cast("MPI.Intracomm", watched(comm).Split(comm.rank not in ranks)))
-        for title, ranks in groups_of(comm).items()
+        for title, ranks in members.items()
     ]
 
 

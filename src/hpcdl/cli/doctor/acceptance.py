@@ -87,7 +87,7 @@ class Acceptance:
         if route == IPC and is_pair and title == "2 nodes":
             return  # it serves the ranks of a node
         self._progress.begin(f"connecting by {route}: {gpu.library}, {title}", REMEDIES[route], _setup_s())
-        connection = group.run(self._comm, partial(_connect, gpu, route))
+        connection = group.run(self._comm, partial(_connect, group.comm, gpu, route))
         if connection.reason:
             results.note(connection.outcome, route, connection.reason)
             return
@@ -102,8 +102,8 @@ class Acceptance:
             else:
                 entry = Entry(check.name, route, gpu.library, nbytes, title)
                 self._progress.begin(str(entry), REMEDIES[route], nbytes / SLOWEST_BYTES_PER_S)
-                case = Case(self._comm, gpu, route, nbytes, not results.is_emulated)
-                result = group.run(self._comm, partial(_run_on, check.run, case))
+                case = Case(group.comm, gpu, route, nbytes, not results.is_emulated)
+                result = group.run(self._comm, partial(check.run, case))
                 results.sums[entry] = result
                 self._progress.end(result)
 
@@ -138,10 +138,6 @@ class Acceptance:
                 return
 
 
-def _run_on(run: Callable[[Case], Result], case: Case, group: MPI.Intracomm) -> Result:
-    return run(case._replace(comm=group))
-
-
 def _setup_s() -> float:
     """Return the time that hpcdl gives NCCL to connect, before it falls back: it makes two communicators."""
     from hpcdl import settings
@@ -171,7 +167,7 @@ def _why_absent(comm: MPI.Intracomm, gpu: Gpu, route: str) -> str | None:
     return "no node has two ranks" if route == IPC and len(channel(comm).nodes) == comm.size else None
 
 
-def _connect(gpu: Gpu, route: str, comm: MPI.Intracomm) -> Result:
+def _connect(comm: MPI.Intracomm, gpu: Gpu, route: str) -> Result:
     """Set up a route. The result has a reason if the machine lacks the route, or if hpcdl has fallen back from it."""
     if reason := any_problem(comm, _why_absent(comm, gpu, route)):
         return Result(LEFT_OUT, reason)
