@@ -7,10 +7,15 @@ import io
 from collections.abc import Iterator, Sequence
 from itertools import product
 from statistics import median
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from hpcdl.cli.bench.host_cases import Row
+from hpcdl.cli.bench.gpu import Gpu, any_is_emulated
+from hpcdl.cli.bench.host_cases import BenchOptions, Row
 from hpcdl.cli.plots import line_style, panels
+from hpcdl.tuning.table import mpi
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 CONTEXT = ("route", "ranks", "nodes", "layout", "mpi", "array", "emulated", "type", "redop", "form", "place")
 """The columns that say what a row has measured. Those that it does not have among its own come last."""
@@ -27,6 +32,28 @@ def layout_of(sizes: Sequence[int]) -> str:
 def described(row: Row, context: Row) -> Row:
     """Return the row with all columns of CONTEXT. What it lacks comes from `context`, or is None."""
     return row | {name: row.get(name, context.get(name)) for name in CONTEXT}
+
+
+def context_of(comm: MPI.Intracomm, options: BenchOptions, gpu: Gpu | None) -> Row:
+    """Return the columns that all rows of these ranks and arrays have in common (a collective call)."""
+    from hpcdl.comm.channel import channel
+
+    sizes = channel(comm).shape.sizes
+    host_library = "torch" if options.dtype == "bfloat16" else "numpy"
+    is_emulated = gpu is not None and any_is_emulated(comm, gpu)
+    return {
+        "route": None if gpu else "host",
+        "ranks": comm.size,
+        "nodes": len(sizes),
+        "layout": layout_of(sizes),
+        "mpi": mpi(),
+        "array": gpu.library if gpu else host_library,
+        "emulated": is_emulated,
+        "type": options.dtype,
+        "redop": options.op,
+        "form": options.form,
+        "place": "in place" if options.in_place else "out of place",
+    }
 
 
 def context_of_header(header: Row) -> Row:

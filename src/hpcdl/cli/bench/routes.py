@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import ITEMSIZES, Array
-from hpcdl.cli.bench.context import context_of
 from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
 from hpcdl.cli.bench.host_cases import BenchOptions, Name, Row, rows, timed_algorithm
 from hpcdl.cli.bench.measure import Contents, timed
 from hpcdl.cli.bench.on_device import Mirrored, competitor
 from hpcdl.cli.bench.peer import why_inexact
-from hpcdl.cli.bench.report import described, format_cell
+from hpcdl.cli.bench.report import context_of, described, format_cell
 from hpcdl.cli.bench.serving import serving
 from hpcdl.cli.collective_errors import Refused, in_a_line, rest
 from hpcdl.comm import cuda
