@@ -37,8 +37,10 @@ def _suffix(file: str) -> str:
     return Path(file).suffix.removeprefix(".").lower()
 
 
-def cannot_plot(file: str) -> str | None:
+def cannot_plot(file: str | None) -> str | None:
     """Return an error message if the file names an unsupported image format or matplotlib is missing, or else None."""
+    if not file:
+        return None
     media_type = mimetypes.guess_type(f"plot.{_suffix(file)}")[0] or ""
     if media_type.startswith("image/") and _suffix(file) not in FORMATS:
         return f"--plot {file}: the suffix must be one of {', '.join(FORMATS)}"

@@ -37,9 +37,8 @@ def join(arguments: argparse.Namespace, defaults: argparse.Namespace) -> list[Ro
     rows = sorted((row for rows in rows_by_file.values() for row in rows), key=_place_in_table)
     if not rows:
         raise Refused(f"--join: there are no results in {', '.join(rows_by_file)}")
-    if problem := (_cannot_draw(arguments.plot, rows) if arguments.plot else None) or unwritable(
-        arguments.output, arguments.plot
-    ):
+    problem = _cannot_draw(arguments.plot, rows) if arguments.plot else None
+    if problem := problem or unwritable(arguments.output, arguments.plot):
         raise Refused(problem)
     for file in (file for file, its_rows in rows_by_file.items() if not its_rows):
         complain(None, f"{file} has no results")
@@ -84,15 +83,12 @@ def _context_of_row(row: Row, context: Row) -> Row:
     return context | {"layout": row["ranks"], "nodes": None} if isinstance(row.get("ranks"), str) else context
 
 
-def _whole_lines(text: str) -> str:
-    return text[: text.rfind("\n") + 1]
-
-
 def _from_json(text: str) -> tuple[Row, list[Row]]:
     try:
         document = json.loads(text)
     except json.JSONDecodeError:
-        document = json.loads(_whole_lines(text) + JSON_END)
+        whole_lines = text[: text.rfind("\n") + 1]
+        document = json.loads(whole_lines + JSON_END)
     return document["header"], document["results"]
 
 
