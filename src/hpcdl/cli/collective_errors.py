@@ -7,6 +7,8 @@ import os
 import platform
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from hpcdl.comm import errors as verdict
@@ -76,6 +78,19 @@ def rest(comm: MPI.Comm) -> None:
         request = comm.Ibarrier()
         while not request.Test():
             time.sleep(0.001)
+
+
+@contextmanager
+def extra_patience(seconds: float) -> Iterator[None]:
+    """Within the block, have the watchdog wait so much longer before it reports a stall."""
+    from hpcdl import settings
+
+    stall_s = settings.STALL_S
+    settings.STALL_S = stall_s and stall_s + seconds  # 0 means that it is off
+    try:
+        yield
+    finally:
+        settings.STALL_S = stall_s
 
 
 def complain(comm: MPI.Comm | None, line: str) -> None:

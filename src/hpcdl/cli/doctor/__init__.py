@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from hpcdl.cli.collective_errors import in_a_line, refuse_if, rest, unwritable, versions
+from hpcdl.cli.collective_errors import extra_patience, in_a_line, refuse_if, rest, unwritable, versions
 from hpcdl.cli.doctor import devices, fabric, launch, node, probe, routes, settings, start
 from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, pluralise, status
 from hpcdl.cli.doctor.watch import EXTRA_S, IMPORT_S, STARTED, Child, End
@@ -161,7 +161,8 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
                 run_check(routes.about_nccl, device_facts.get("nccl", {}))
     findings = [finding._replace(host=platform.node()) for finding in findings]
     child.report_phase("agreeing on a library for the GPUs", **{EXTRA_S: 0 if quick else IMPORT_S})
-    wait_for_imports(comm)
+    with extra_patience(IMPORT_S):  # for the ranks that probe torch and CuPy
+        rest(comm)
     # The libraries that can compute on a GPU on every node. `max` below prefers torch.
     usable = {"torch", "cupy"}.intersection(
         *map(routes.usable_libraries, filter(None, watched(comm).allgather(device_facts)))
@@ -210,16 +211,6 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
         )
     child.report_phase("ending")
     return int(watched(comm).bcast(outcome))
-
-
-def wait_for_imports(comm: MPI.Intracomm) -> None:
-    """Wait for the ranks that probe torch and CuPy, without the watchdog taking their time for a stall."""
-    from hpcdl import settings as values
-
-    stall_s = values.STALL_S
-    values.STALL_S = stall_s and stall_s + IMPORT_S  # 0 means that it is off
-    rest(comm)
-    values.STALL_S = stall_s
 
 
 def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
