@@ -15,7 +15,7 @@ from importlib.resources import files
 from pathlib import Path
 
 from hpcdl.cli.arguments import count, parse_nodes, quantity, time_limit
-from hpcdl.cli.collective_errors import Refused
+from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.start import REQUEUE_HELP
 from hpcdl.jobs.slurm import Partition, partitions, refusal_of, usable_cores
 from hpcdl.utils.redaction import scrubbed
@@ -97,7 +97,7 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
         if sizes[0] * (arguments.cpus_per_task or 1) > match.most_cpus:
             share = f"at most {match.most_cpus // sizes[0]:g} for {sizes[0]} ranks a node"
             raise Refused(f"{description}: --cpus-per-task can be {share}, got {arguments.cpus_per_task}")
-    note(description if match else "sinfo shows no partition here, so the sizes are not checked")
+    complain(None, description if match else "sinfo shows no partition here, so the sizes are not checked")
     cores, has_threads = usable_cores(partition) if gpu or match else (0, False)
     # The ranks divide a node's cores. In a GPU job each gets one GPU's share, which leaves the others' to other jobs.
     cpus = arguments.cpus_per_task or max(1, cores // max(partition.gpus * gpu, sizes[0]))
@@ -120,7 +120,7 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
     if match:
         options = accepted(options, match.name, may_have_fewer_cores=not arguments.cpus_per_task)
     layout = f"--nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu})"
-    note(f"the job has {layout}, --cpus-per-task {options['cpus-per-task']}, {seconds / 60:g}min")
+    complain(None, f"the job has {layout}, --cpus-per-task {options['cpus-per-task']}, {seconds / 60:g}min")
     return options
 
 
@@ -146,13 +146,8 @@ def accepted(options: dict[str, object], partition: str, *, may_have_fewer_cores
             reason = reason or refusal
     remedy = "--account, --qos or --constraint" + ", or less --mem" * bool(options["mem"])
     remedy += ", or fewer --cpus-per-task" * (cores > 1)
-    note(f"warning: sbatch would refuse this job ({reason}); your site may need {remedy}")
+    complain(None, f"warning: sbatch would refuse this job ({reason}); your site may need {remedy}")
     return options
-
-
-def note(text: str) -> None:
-    """Print a note to standard error, since standard output holds the job script."""
-    print(f"hpcdl: {text}", file=sys.stderr)
 
 
 def checked(label: str, value: str) -> str:
@@ -221,7 +216,7 @@ def run(arguments: argparse.Namespace) -> int:
     text = filled(template, sbatch_options(arguments, source), program, arguments.requeue_at_limit)
     if program and "preemption" not in source and not arguments.requeue_at_limit:
         remedy = "if it saves and resumes by itself, add --requeue-at-limit N"
-        note(f"{program} does not use hpcdl.preemption(), so it must finish within the time limit; {remedy}")
+        complain(None, f"{program} does not use hpcdl.preemption(), so it must finish within the time limit; {remedy}")
     if isinstance(sys.stdout, io.TextIOWrapper):  # paths must keep their bytes, whatever the terminal's encoding
         sys.stdout.reconfigure(encoding=sys.getfilesystemencoding())
     print(text, end="")

@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
 
@@ -29,21 +30,24 @@ def terminal() -> os.terminal_size | None:
     return None
 
 
+def can_show_bar() -> bool:
+    """Return whether the terminal can redraw a line and the optional package rich is installed."""
+    return os.environ.get("TERM", "dumb") != "dumb" and find_spec("rich") is not None
+
+
 @contextmanager
 def progress(steps: int, *, enabled: bool) -> Iterator[Callable[[str], object]]:
     """Show a progress bar, and yield a function to call with a description before each of the `steps`.
 
     The function does nothing unless `enabled` is true, the output goes to a terminal, and rich is installed.
     """
-    size = terminal() if enabled and os.environ.get("TERM", "dumb") != "dumb" else None
-    try:
-        from rich.console import Console
-        from rich.progress import Progress
-    except ImportError:  # rich is optional
-        size = None
+    size = terminal() if enabled and can_show_bar() else None
     if size is None:
         yield lambda text: None
         return
+    from rich.console import Console
+    from rich.progress import Progress
+
     console = Console(force_terminal=True, width=size.columns or None)
     with Progress(console=console, transient=True) as bar:
         task = bar.add_task("", total=steps)

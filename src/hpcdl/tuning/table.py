@@ -27,7 +27,6 @@ import re
 import stat
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
@@ -404,8 +403,7 @@ def save(table: Table, file: Path) -> None:
         temporary.write_text(table.text(), encoding="utf-8")
         os.replace(temporary, file)
     finally:
-        with suppress(FileNotFoundError):
-            temporary.unlink()
+        temporary.unlink(missing_ok=True)
 
 
 def with_topology(table: Table | None, network: Topology | None) -> Table | None:

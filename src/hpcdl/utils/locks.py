@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from _thread import RLock
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any
 
 
 class TryLock(RLock):  # type: ignore[misc]
@@ -20,7 +18,7 @@ class TryLock(RLock):  # type: ignore[misc]
     is_mine: Callable[[], bool] = RLock._is_owned  # type: ignore[attr-defined]
     """Return whether this thread holds it."""
 
-    def attempt(self, action: Callable[..., Result], *arguments: Any) -> Result | None:
+    def attempt[Result](self, action: Callable[..., Result], *arguments: Any) -> Result | None:
         """Return `action(*arguments)`, called under the lock; or None if any thread holds it, even this one."""
         if self.is_mine():
             return None

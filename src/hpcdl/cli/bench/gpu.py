@@ -72,14 +72,12 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
 
     Raise Refused on all ranks, with each library's error, if none does.
     """
-    from hpcdl.comm.channel import channel
-
-    world_channel = channel(comm)
+    local_rank = hpcdl.local_rank(comm)
     problems = []
     for library in allowed:
         gpu, problem = None, None
         try:
-            gpu = (_by_cupy if library == "cupy" else _by_torch)(world_channel.node.index(world_channel.rank), dtype)
+            gpu = (_by_cupy if library == "cupy" else _by_torch)(local_rank, dtype)
         except Exception as error:  # each library and driver raises different exceptions
             problem = in_a_line(error)
         problem = any_problem(comm, problem)

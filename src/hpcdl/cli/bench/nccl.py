@@ -75,8 +75,7 @@ def _run_or_refuse[Result](comm: MPI.Intracomm, step: Callable[[], Result]) -> R
 
 def _import_cupy_nccl() -> Any:
     """Import CuPy's NCCL module without its warnings."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # several lines on each rank, if libnccl is missing
+    with warnings.catch_warnings(action="ignore"):  # several lines on each rank, if libnccl is missing
         from cupy.cuda import nccl
     return nccl
 

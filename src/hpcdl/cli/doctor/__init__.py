@@ -18,6 +18,7 @@ from hpcdl.cli.doctor import devices, fabric, launch, node, probe, routes, setti
 from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, pluralise, status
 from hpcdl.cli.doctor.watch import EXTRA_S, IMPORT_S, STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
+from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.launch import TORCHRUN, classify, rank_variable_warning
 from hpcdl.comm.nodes import group_by, parse_nodes
 from hpcdl.comm.waits import watched
@@ -221,7 +222,7 @@ def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
     """
     from hpcdl.comm.memory import label
 
-    cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)]
+    cores = sorted(allowed_cores())
     must_match = {"MPI": mpi, **versions()} | {
         name: value for name, value in os.environ.items() if name.startswith("HPCDL_") and "SECRET" not in name
     }
@@ -253,8 +254,7 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
     split_hosts = sorted({host for host in hosts if hosts.count(host) > 1})
     node_comm = watched(comm).Split(node_ranks[0], comm.rank)
     allow_alone(node_comm)  # a wrong launcher has its own finding
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"):
         # Open a channel for this node's ranks, and read why they have no shared memory, if so.
         reason = channel(node_comm).no_memory
     node_comm.Free()

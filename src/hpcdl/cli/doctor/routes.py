@@ -88,8 +88,7 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
     for route, algorithm, remedy in ((NCCL, "auto", "Set HPCDL_NCCL=0"), (POINTERS, "ring", NO_POINTERS)):
         child.report_phase(f"sending GPU memory between the ranks by {route}", do=remedy)
         put(x, values)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
+        with warnings.catch_warnings(action="ignore"):
             plan = plan_on(comm, gpu, route, x, algorithm=algorithm)
         # A string is the reason why this transport is unavailable. Only NCCL's absence is reported.
         if isinstance(plan, str):
@@ -116,8 +115,7 @@ def about_setup(comm: MPI.Intracomm, gpu: Gpu) -> Iterator[Finding]:
     from hpcdl.comm.cuda import mpi_reads_devices
     from hpcdl.runtime.gpu import report
 
-    with warnings.catch_warnings(), suppress(ValueError):  # on all ranks, under HPCDL_NCCL=require
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"), suppress(ValueError):  # on all ranks, under HPCDL_NCCL=require
         uses_nccl(comm, gpu, "float32")
     # The result of setting up NCCL for this communicator, if that was tried.
     outcome = channel(comm).nccl and channel(comm).nccl.outcome

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from importlib.util import find_spec
 from time import perf_counter
 from typing import TYPE_CHECKING
 
@@ -84,11 +82,6 @@ def fitting(words: Sequence[tuple[str, int]], width: int) -> list[str]:
     while kept and sum(len(text) + 2 for text, _ in kept) - 2 > width:
         kept.remove(max(kept, key=lambda each: each[1]))
     return [text for text, _ in kept]
-
-
-def can_show_bar() -> bool:
-    """Return whether the terminal can redraw a line and the optional package rich is installed."""
-    return os.environ.get("TERM", "dumb") != "dumb" and find_spec("rich") is not None
 
 
 @contextmanager

@@ -14,8 +14,8 @@ from mpi4py import MPI
 
 from hpcdl import kernel
 from hpcdl.cli.collective_errors import complain
-from hpcdl.cli.launch import terminal
-from hpcdl.cli.train.bar import Recent, can_show_bar, fitting, fraction_done, progress_bar
+from hpcdl.cli.launch import can_show_bar, terminal
+from hpcdl.cli.train.bar import Recent, fitting, fraction_done, progress_bar
 from hpcdl.train.callbacks import Callback
 from hpcdl.train.ranks.placement import describe
 from hpcdl.utils.logs import logger
