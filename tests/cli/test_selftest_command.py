@@ -89,7 +89,7 @@ def test_what_is_written_beside_an_array_is_seen() -> None:
             array: Arranged = shelf.arrange(layout, "int16", n)
             array.write(np.arange(n))
             assert (np.asarray(array.x).reshape(-1) == np.arange(n)).all() and array.untouched()
-            for place in np.flatnonzero(array._guard_mask):
+            for place in np.flatnonzero(array.guard_mask):
                 array.write(np.arange(n))
                 array.base[place] += 1
                 assert not array.untouched(), (layout, n, place)

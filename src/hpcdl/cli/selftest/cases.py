@@ -15,7 +15,7 @@ import numpy as np
 
 import hpcdl
 from hpcdl import collectives
-from hpcdl.arrays.host import TYPES
+from hpcdl.arrays.host import ITEMSIZES, TYPES
 from hpcdl.arrays.torch_version import why_too_old
 from hpcdl.cli.bench.measure import PERIOD, NumPyArray, combined, drawn
 from hpcdl.cli.collective_errors import in_a_line
@@ -95,7 +95,7 @@ class JobProperties(NamedTuple):
 
 def lengths(ranks: int, dtype: str) -> list[int]:
     """Return the array lengths to test, ascending: 0, 1, around the number of ranks, uneven, and over 1 MiB."""
-    long = LONG_BYTES // (2 if dtype == "bfloat16" else np.dtype(dtype).itemsize) + 7
+    long = LONG_BYTES // ITEMSIZES[dtype] + 7
     return sorted({0, 1, ranks - 1, ranks, ranks + 1, 17 * ranks + 3, long})
 
 
@@ -220,17 +220,13 @@ def root(case: Case, size: int) -> int:
 # ---- memory layouts --------------------------------------------------------------------------------------------------
 
 
-class Arranged:
-    """A test array inside a larger buffer, whose other elements are guards that the collective must not change."""
+class Arranged(NamedTuple):
+    """A test array `x` inside a buffer `base`, whose other elements are guards that the collective must not change."""
 
-    def __init__(self, base: Any, x: Any, guard_mask: NumPyArray) -> None:
-        """Store the view `x` of the buffer `base`. `guard_mask` is a boolean mask of the guard elements in `base`.
-
-        The guards surround `x`, and hold a known value, so that a write outside of `x` is detected.
-        """
-        self.base = base
-        self.x = x
-        self._guard_mask = guard_mask
+    base: Any
+    x: Any
+    guard_mask: NumPyArray
+    """Marks the guards in `base`. They hold a known value, so that a write outside of `x` is detected."""
 
     def write(self, values: NumPyArray | None) -> None:
         """Fill the whole buffer with the guard value, and then write `values`, if given, into the array in C order."""
@@ -240,7 +236,7 @@ class Arranged:
 
     def untouched(self) -> bool:
         """Return whether all guard elements around the array still have their value."""
-        guards = read(self.base)[self._guard_mask]
+        guards = read(self.base)[self.guard_mask]
         return bool((guards == np.asarray(GUARD).astype(guards.dtype)).all())
 
 
