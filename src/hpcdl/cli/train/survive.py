@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -20,13 +18,6 @@ if TYPE_CHECKING:
     from hpcdl.train.loop import Run
     from hpcdl.train.strategies.survive import AmongSurvivors
     from hpcdl.train.task.definition import Task
-
-
-def has_parent() -> bool:
-    """Return whether this process was spawned by other MPI processes, as the replacement of a failed rank is."""
-    from mpi4py import MPI
-
-    return bool(MPI.Comm.Get_parent() != MPI.COMM_NULL)
 
 
 def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
@@ -54,14 +45,12 @@ def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
 
 
 def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
-    """Train as the replacement of a failed rank, and then exit the process.
+    """Join the surviving ranks as a replacement, receive their training state, train, and then exit the process.
 
     The surviving ranks have spawned this process with their command line, `line`. `early` is a preliminary parse of it,
     made before the user's task is loaded; `load` returns the final one, `request`.
     """
-
-    def train() -> NoReturn:
-        """Join the surviving ranks, receive their training state, and train from it until the process exits."""
+    try:
         from hpcdl.survive import Survivors
 
         survivors = Survivors.join(faults=early.user_options.get("fault", ()))
@@ -72,9 +61,9 @@ def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
         request, task = load(comm, line, early, threads=state["threads"])
         strategy_class = request.config.mode.strategy_class()
         run = build(comm, request, task, lambda config: strategy_class(task, config, survivors, handed=state))
-        _fit_and_leave(run, request.compare)
-
-    return _exit_alone_on_error(train)
+    except BaseException as error:
+        return _exit_alone(error)
+    return fit_alone(run, request.compare)
 
 
 def fit_alone(run: Run, compares: bool = False) -> int:
@@ -83,18 +72,15 @@ def fit_alone(run: Run, compares: bool = False) -> int:
     It does not wait for the others, since some may be dead, and an error here must not abort them. With `compares`
     (--compare), the speed-up over a single rank is measured after the training.
     """
-    return _exit_alone_on_error(partial(_fit_and_leave, run, compares))
-
-
-def _exit_alone_on_error(train: Callable[[], NoReturn]) -> int:
-    """Call `train`, which exits the process. If it raises, exit only this rank.
-
-    An exception that reached `hpcdl.cli.main` would abort all ranks, so it is passed directly to the exception hook.
-    """
     try:
-        train()
+        _fit_and_leave(run, compares)
     except BaseException as error:
-        sys.excepthook(type(error), error, error.__traceback__)
+        return _exit_alone(error)
+
+
+def _exit_alone(error: BaseException) -> int:
+    """Exit only this rank, through the exception hook. An error that reached `hpcdl.cli.main` would abort all ranks."""
+    sys.excepthook(type(error), error, error.__traceback__)
     return 1  # not reached: the hook that hpcdl.survive installs exits the process
 
 
