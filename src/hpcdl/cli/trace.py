@@ -58,16 +58,14 @@ def summarise(trace: Trace) -> Row:
         lateness.add(parts)
     begin = min((each.start for each in events), default=0)
     end = max((each.end for each in events), default=0)
-    blocking = defaultdict[int, list[Event]](list)
-    in_background = defaultdict[int, list[Event]](list)
+    by_rank = defaultdict[int, list[Event]](list)
     for each in events:
-        (in_background if each.in_background else blocking)[each.rank].append(each)
+        by_rank[each.rank].append(each)
     rows = []
     for rank in sorted(names):
         # Pair each call with the time from which it blocked the rank. For a background call, that is when the rank
         # began to wait for its result.
-        stops = [(each, each.start) for each in blocking[rank]]
-        stops += [(each, each.end - each.exposed) for each in in_background[rank]]
+        stops = [(each, each.end - each.exposed if each.in_background else each.start) for each in by_rank[rank]]
         # Exposed is the time for which calls blocked the rank, and hidden the time for which they ran while it
         # computed. `length` is the total time that a set of intervals covers.
         exposed, hidden = exposure(Call(each.start, stop, each.end, each.nbytes) for each, stop in stops)
@@ -82,7 +80,7 @@ def summarise(trace: Trace) -> Row:
                 "exposed_us": exposed,
                 "hidden_us": hidden,
                 # All the time with a background call in flight. Unlike hidden_us, it includes waiting for that call.
-                "beside_us": length((each.start, each.end) for each in in_background[rank]),
+                "beside_us": length((each.start, each.end) for each in by_rank[rank] if each.in_background),
                 "came_last": lateness.times[rank],
                 "others_waited_us": lateness.blame(rank),
             }
