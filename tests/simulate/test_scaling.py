@@ -106,7 +106,7 @@ def test_one_gpu_and_links_that_cost_nothing_are_fully_efficient(name: str) -> N
         train_step(model, 32, 100, lambda nbytes: alone.time(nbytes, Link(1, 1, 1))),
         train_step(model, 32, 100, lambda nbytes: many.time(nbytes, FREE, FREE)),
     ):
-        assert (step.compute, step.efficiency, step.communication, step.exposed) == (0.32, 1, 0, 0)
+        assert (step.compute, step.efficiency, step.communication, step.step) == (0.32, 1, 0, 0.32)
 
 
 @pytest.mark.parametrize("model", [NET, HEADLESS, MODELS["resnet50"]()], ids=lambda model: model.name)
@@ -122,15 +122,15 @@ def test_all_reduces_come_one_after_the_other_when_their_gradients_are_there(mod
     assert sum(reduction.nbytes for reduction in step.reductions) >= 4 * model.parameters
     # Nothing can be reduced ahead of the first gradient, nor can more be hidden than there is to hide.
     assert step.step <= step.compute + step.communication * (1 + 1e-12)
-    assert 0 <= step.exposed <= 1 + 1e-12 and 0 < step.efficiency <= 1
+    assert 0 <= (step.step - step.compute) / step.communication <= 1 + 1e-12 and 0 < step.efficiency <= 1
 
 
 def test_a_long_backward_pass_hides_all_but_the_last_bucket() -> None:
     step = train_step(NET, 10, 10, lambda nbytes: 1e-3)
     assert step.step == pytest.approx(step.compute + 1e-3, rel=1e-12)
-    assert step.exposed == pytest.approx(1 / len(step.reductions), rel=1e-9)
+    assert step.step - step.compute == pytest.approx(step.communication / len(step.reductions), rel=1e-9)
     # And that one, too, where something is computed behind the last gradient.
-    assert train_step(HEADLESS, 10, 10, lambda nbytes: 1e-3).exposed == 0
+    assert train_step(HEADLESS, 10, 10, lambda nbytes: 1e-3).efficiency == 1
 
 
 def test_backward_takes_two_thirds_in_the_layers_shares_of_the_work() -> None:

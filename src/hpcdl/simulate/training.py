@@ -58,11 +58,6 @@ class Step(NamedTuple):
         """Seconds of all all-reduces."""
         return sum(reduction.ended - reduction.started for reduction in self.reductions)
 
-    @property
-    def exposed(self) -> float:
-        """The share of the communication that no computation hides."""
-        return (self.step - self.compute) / self.communication if self.communication else 0.0
-
 
 def fuse(elements: Sequence[int], fusion: Fusion) -> list[list[int]]:
     """Which parameters share a bucket, by their numbers, in the order in which the buckets are reduced.
