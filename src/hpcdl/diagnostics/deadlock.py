@@ -27,11 +27,6 @@ def report_interruption(client: Client, channel: ChannelCounts) -> None:
         fail_all(client, channel, {"interrupted": channel.rank, "cause": channel.cause})
 
 
-def report_lost(client: Client, channel: ChannelCounts, text: str, died: list[int]) -> None:
-    """Have all ranks raise this error about a rank that has left, and learn which ranks of the job have died."""
-    fail_all(client, channel, {"lost": text, "died": died})
-
-
 def fail(channel: ChannelCounts, reason: Answer) -> None:
     """Set the error that this rank raises where it waits on the communicator."""
     if channel.verdict is not None:
