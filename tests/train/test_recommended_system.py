@@ -178,7 +178,7 @@ def test_the_whole_system_resumes_to_the_same_bits_by_its_own_schedule(comm, fol
         whole = trained(among, named, recipe, **options)
         fit(SINGLE.task(), config(named, recipe, checkpoint=folder, **options), among, callbacks=[Stop(6)])
         run = Run(SINGLE.task(), config(kept, recipe, checkpoint=folder, resume=True, **options), among)
-        assert run.strategy.sums.compressed.compression.wire.algorithm == "binary_blocks"
+        assert run.strategy.sums.compression.wire.algorithm == "binary_blocks"
         assert_same_model(run.fit().model, whole, 0)
         assert run.resumed_from.step == 6 and run.history[-1].residual > 0
     assert not torch.equal(whole[1].weight, SINGLE.model()[1].weight)

@@ -13,7 +13,7 @@ from hpcdl.cli.train import console  # noqa: E402
 from hpcdl.cli.train.bar import progress_bar  # noqa: E402
 from hpcdl.train.loop import Result  # noqa: E402
 from hpcdl.train.progress import Figures, Progress, StepResult  # noqa: E402
-from hpcdl.train.sums.compressed import Compressed  # noqa: E402
+from hpcdl.train.sums.compressed import compression_verdict  # noqa: E402
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ from hpcdl.train.sums.compressed import Compressed  # noqa: E402
 )
 @pytest.mark.thorough(but="epochs0-said0")
 def test_it_is_told_whether_compression_pays(epochs: list[tuple[float, float]], said: str) -> None:
-    assert Compressed.verdict([Figures(reduction_s=took, plain_s=plain) for took, plain in epochs]) == said
+    assert compression_verdict([Figures(reduction_s=took, plain_s=plain) for took, plain in epochs]) == said
 
 
 def watched(monkeypatch: pytest.MonkeyPatch, width: int | None) -> tuple[console.Console, SimpleNamespace]:
