@@ -12,6 +12,8 @@ from hpcdl.cli.train.resolve import resolve  # noqa: E402
 from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train import Recipe  # noqa: E402
 from hpcdl.train.config.values import Words  # noqa: E402
+from hpcdl.train.optim.optimizers import make_optimizer  # noqa: E402
+from hpcdl.train.optim.schedulers import make_scheduler  # noqa: E402
 from hpcdl.train.task.definition import read  # noqa: E402
 from hpcdl.train.task.options import task_options  # noqa: E402
 
@@ -58,8 +60,8 @@ def test_choices_may_be_spelt_otherwise_also_if_the_task_has_such_an_argument():
 @pytest.mark.thorough(but="linear-0.6")
 def test_a_decay_ends_at_the_lowest_learning_rate(schedule, middle):
     recipe = Recipe(optimizer="sgd", lr=1.0, min_lr=0.2, schedule=schedule, max_steps=2)
-    optimizer, rates = recipe.optimizer_of(torch.nn.Linear(1, 1), 1), []
-    scheduler = recipe.scheduler(optimizer, None, recipe.growth(1))
+    optimizer, rates = make_optimizer(recipe, torch.nn.Linear(1, 1), 1), []
+    scheduler = make_scheduler(recipe, optimizer, None, recipe.growth(1))
     for _ in range(3):
         rates.append(optimizer.param_groups[0]["lr"])
         optimizer.step()

@@ -13,7 +13,8 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.torch.optim.growth import BatchGrowth  # noqa: E402
 from hpcdl.train.config.recipe import Recipe  # noqa: E402
-from hpcdl.train.optim.schedulers import after_evaluation  # noqa: E402
+from hpcdl.train.optim.optimizers import make_optimizer  # noqa: E402
+from hpcdl.train.optim.schedulers import after_evaluation, make_scheduler  # noqa: E402
 
 schedulers = torch.optim.lr_scheduler
 
@@ -22,13 +23,15 @@ import sys, torch
 from hpcdl.torch.optim.growth import BatchGrowth
 from hpcdl.torch.optim.fast_import import light
 from hpcdl.train.config.recipe import Recipe
+from hpcdl.train.optim.optimizers import make_optimizer
+from hpcdl.train.optim.schedulers import make_scheduler
 
 model = torch.nn.Linear(3, 2)
 for name in ("sgd", "adam", "rmsprop", "adagrad", "lars", "SGD", "AdamW"):
     own = light(getattr(torch.optim, name)) if name[0].isupper() else None  # as the built-in tasks make theirs
     recipe = Recipe(optimizer=None if own else name, lr=0.1, weight_decay=0.1, schedule="onecycle", epochs=3)
-    made = recipe.optimizer_of(model, 8, own and (lambda parameters: own(parameters, lr=1)))
-    rates = recipe.scheduler(made, lambda epochs: 4 * int(epochs), BatchGrowth.steady(8))
+    made = make_optimizer(recipe, model, 8, own and (lambda parameters: own(parameters, lr=1)))
+    rates = make_scheduler(recipe, made, lambda epochs: 4 * int(epochs), BatchGrowth.steady(8))
     for _ in range(3):
         made.zero_grad()
         model(torch.ones(4, 3)).sum().backward()
@@ -69,8 +72,8 @@ def test_the_compiler_is_not_imported() -> None:
 def test_what_contradicts_itself_is_refused(options: dict[str, Any], line: str) -> None:
     def follow() -> None:
         recipe = Recipe(**options)
-        made = recipe.optimizer_of(torch.nn.Linear(2, 2), 8)
-        recipe.scheduler(made, lambda epochs: int(4 * epochs), BatchGrowth.steady(8))
+        made = make_optimizer(recipe, torch.nn.Linear(2, 2), 8)
+        make_scheduler(recipe, made, lambda epochs: int(4 * epochs), BatchGrowth.steady(8))
 
     with pytest.raises(ValueError, match=re.escape(line)):
         follow()
@@ -117,8 +120,10 @@ def rates(recipe, steps, own=None, updates=four_steps, losses=(), resume_at=None
     """The learning rate of each step, from 1. An evaluation with one of the losses follows each."""
 
     def build():
-        optimizer = recipe.optimizer_of(torch.nn.Linear(1, 1), 8, lambda each: torch.optim.SGD(each, lr=1.0))
-        return optimizer, recipe.scheduler(optimizer, updates, BatchGrowth.steady(8), own and (lambda it, *_: own(it)))
+        optimizer = make_optimizer(recipe, torch.nn.Linear(1, 1), 8, lambda each: torch.optim.SGD(each, lr=1.0))
+        return optimizer, make_scheduler(
+            recipe, optimizer, updates, BatchGrowth.steady(8), own and (lambda it, *_: own(it))
+        )
 
     (optimizer, scheduler), found = build(), []
     for step in range(steps):
@@ -216,8 +221,8 @@ def two_layers():
 def test_weight_decay_leaves_the_task_its_parameters():
     model = two_layers()
     model[0].requires_grad_(False)
-    made = Recipe(weight_decay=0.1).optimizer_of(
-        model, 8, lambda all: torch.optim.AdamW([p for p in all if p.requires_grad])
+    made = make_optimizer(
+        Recipe(weight_decay=0.1), model, 8, lambda all: torch.optim.AdamW([p for p in all if p.requires_grad])
     )
     groups = [([*map(id, group["params"])], group["weight_decay"]) for group in made.param_groups]
     assert groups == [([id(model[1].weight)], 0.1), ([id(model[1].bias)], 0)]
@@ -228,7 +233,7 @@ def test_a_task_gets_the_names_and_keeps_the_ratios_of_its_groups():
         base, head = ([each for name, each in named_parameters if name[0] == layer] for layer in "01")
         return torch.optim.SGD([{"params": base}, {"params": head, "lr": 1.0}], lr=0.25)
 
-    made = Recipe(lr=0.5, weight_decay=0.1).optimizer_of(two_layers(), 8, optimizer)
+    made = make_optimizer(Recipe(lr=0.5, weight_decay=0.1), two_layers(), 8, optimizer)
     groups = [(len(group["params"]), group["lr"], group["weight_decay"]) for group in made.param_groups]
     assert groups == [(1, 0.5, 0.1), (1, 0.5, 0), (1, 2.0, 0.1), (1, 2.0, 0)]
 
@@ -249,6 +254,6 @@ def test_an_optimiser_class_of_a_task_is_left_as_it_is():
         def step(self):
             pass
 
-    made = Recipe().optimizer_of(two_layers(), 8, lambda parameters: Own(parameters, {"lr": 1.0}))
+    made = make_optimizer(Recipe(), two_layers(), 8, lambda parameters: Own(parameters, {"lr": 1.0}))
     made.step()
     assert (type(made), calls) == (Own, [True])

@@ -17,7 +17,7 @@ from hpcdl.torch.optim.fast_import import light
 from hpcdl.torch.optim.joint import JointOptimizer
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.train.config.fields import ConfigError
-from hpcdl.train.config.recipe_options import RecipeOptions
+from hpcdl.train.config.recipe import Recipe
 
 OPTIMIZER_DEFAULTS: dict[str, tuple[Any, float, dict[str, Any]]] = {
     "sgd": (torch.optim.SGD, 0.05, {"momentum": 0.9}),
@@ -32,7 +32,7 @@ PER_PARAMETER_KEYS = ("params", "param_names")
 
 
 def make_optimizer(
-    recipe: RecipeOptions, module: nn.Module, batch: int, task_optimizer: Callable[..., Optimizer] | None
+    recipe: Recipe, module: nn.Module, batch: int, task_optimizer: Callable[..., Optimizer] | None = None
 ) -> Optimizer:
     """Return the task's optimiser with the recipe's settings, or the one that the recipe names."""
     scale = recipe.scale(batch)

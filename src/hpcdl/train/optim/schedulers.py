@@ -18,14 +18,7 @@ from torch.optim.optimizer import Optimizer
 from hpcdl.torch.optim.growth import BatchGrowth
 from hpcdl.torch.optim.schedules import GradualWarmup
 from hpcdl.train.config.fields import ConfigError, flag
-from hpcdl.train.config.recipe_options import (
-    CYCLE_EPOCHS,
-    LOW_MOMENTUM,
-    LOWEST,
-    RecipeOptions,
-    default_milestones,
-    momentum_of,
-)
+from hpcdl.train.config.recipe import CYCLE_EPOCHS, LOW_MOMENTUM, LOWEST, Recipe, default_milestones, momentum_of
 
 StepsBefore = Callable[[float], int]
 POWER = 2
@@ -36,11 +29,11 @@ UNKNOWN_LENGTH = "the stream's length is unknown"
 
 
 def make_scheduler(
-    recipe: RecipeOptions,
+    recipe: Recipe,
     optimizer: Optimizer,
     steps_before: StepsBefore | None,
     growth: BatchGrowth,
-    task_scheduler: Callable[..., Any] | None,
+    task_scheduler: Callable[..., Any] | None = None,
 ) -> LRScheduler | None:
     """Return the task's scheduler or the recipe's, inside the warm-up; None if the learning rate is constant."""
     if recipe.epoch_limit:
@@ -93,7 +86,7 @@ def _require_known_length(steps_before: StepsBefore | None, option: str, alterna
 
 
 def _recipe_scheduler(
-    recipe: RecipeOptions, optimizer: Optimizer, steps_before: StepsBefore | None, growth: BatchGrowth, warmup: int
+    recipe: Recipe, optimizer: Optimizer, steps_before: StepsBefore | None, growth: BatchGrowth, warmup: int
 ) -> LRScheduler:
     """Return torch's scheduler for the recipe's schedule, without the warm-up."""
     rates = [group["lr"] for group in optimizer.param_groups]
@@ -150,7 +143,7 @@ def _recipe_scheduler(
     )
 
 
-def _cycle_momentum_options(recipe: RecipeOptions, optimizer: Optimizer) -> dict[str, Any]:
+def _cycle_momentum_options(recipe: Recipe, optimizer: Optimizer) -> dict[str, Any]:
     """Return the momentum arguments of a cyclic scheduler. It is highest where the learning rate is lowest."""
     if not (highest := momentum_of(optimizer)):
         return {"cycle_momentum": False}
