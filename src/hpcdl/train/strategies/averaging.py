@@ -82,11 +82,6 @@ class AveragingStrategy(Strategy):
         """Whether a rank's share, on which it takes its own step, is cut into micro-batches."""
         return self._needs_micro_batches(self.data_size)
 
-    @property
-    def can_abandon_step(self) -> bool:
-        """True unless a subclass overrides a part of the step."""
-        return self._has_built_in_steps()
-
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step on this rank's share of the batch, and average if that is due."""
         start_time = perf_counter()

@@ -192,11 +192,6 @@ class FederatedStrategy(Strategy):
             yield result
 
     @property
-    def can_abandon_step(self) -> bool:
-        """True unless a subclass overrides a part of the round."""
-        return self._has_built_in_steps()
-
-    @property
     def passes_ahead(self) -> int:
         """The passes of all clients in the next round, since one rank may run most of them."""
         planned = self.averaging.batch_sizes(self.averaging.rounds - bool(self._partial_round))

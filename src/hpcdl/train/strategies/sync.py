@@ -133,11 +133,6 @@ class SyncStrategy(Strategy):
         return ", ".join(filter(None, [self.layout.summary, self.sums.summary]))
 
     @property
-    def can_abandon_step(self) -> bool:
-        """True unless a subclass overrides a part of the step."""
-        return self._has_built_in_steps()
-
-    @property
     def random_stream(self) -> int:
         """The layout's stream; with exact sums the same for all ranks, as each micro-batch has its own seed."""
         return 0 if isinstance(self.mode, SameResultConfig) else self.layout.random_stream
