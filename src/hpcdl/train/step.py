@@ -5,9 +5,11 @@ from __future__ import annotations
 from time import perf_counter
 from typing import Protocol
 
+from hpcdl.train.data import GlobalBatch
 from hpcdl.train.layouts.base import Layout
 from hpcdl.train.progress import StepResult
-from hpcdl.train.sums.base import Batch, Sums
+from hpcdl.train.sums.base import Sums
+from hpcdl.train.sums.local import Share
 
 
 class Update(Protocol):
@@ -23,7 +25,7 @@ class Update(Protocol):
         """Unscale, clip and step. Return False if loss scaling has skipped the step."""
 
 
-def step[B: Batch](layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
+def step[B: (GlobalBatch, Share)](layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
     """Compute the gradient of a batch's mean loss, and update the parameters by it."""
     start_time = perf_counter()
     waited_s = layout.waited_s + sums.waited_s

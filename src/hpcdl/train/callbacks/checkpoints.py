@@ -14,9 +14,9 @@ from hpcdl.train.long_steps import MANY_PASSES, LongSteps
 from hpcdl.train.progress import Interrupted
 
 if TYPE_CHECKING:
+    from hpcdl.preemption import Preemption as StopFlag
     from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.progress import Figures, StepResult
-    from hpcdl.train.strategies.base import StopFlag
 
 
 class Divergence(Callback):

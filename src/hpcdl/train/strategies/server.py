@@ -21,6 +21,7 @@ from torch import nn
 from hpcdl.comm.waits import waiting
 from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.errors import HpcdlError, RankFailedError
+from hpcdl.preemption import Preemption
 from hpcdl.sgd import Report, Serving
 from hpcdl.sgd.server.first import First, Updates
 from hpcdl.sgd.server.flat import Flat
@@ -36,7 +37,7 @@ from hpcdl.train.data import Batches
 from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.progress import Figures, Result, StepResult
 from hpcdl.train.ranks.group import SingleRankGroup
-from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
+from hpcdl.train.strategies.base import State, Strategy, diverged
 from hpcdl.train.strategies.own_steps import even_batches, local_scaler, new_length_problem
 from hpcdl.train.strategies.server_epochs import Epochs
 from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, WorkerStep, redistribute_worker_states
@@ -341,7 +342,7 @@ class ServedStrategy(Strategy):
 
         return {} if self.comm.rank else self.evaluate_among(self.group, within=before_batch, poll=self.poll)
 
-    def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
+    def stop_flag(self) -> AbstractContextManager[Preemption | None]:
         """Catch signals on rank 0. The other ranks report theirs between two gradients, or while they wait."""
         self._signals = Signals(lambda: self._is_lead_server and self._open_session().is_asked_to_stop())
         return self._signals

@@ -17,6 +17,7 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl.errors import FaultyRankError, HpcdlError
+from hpcdl.preemption import Preemption
 from hpcdl.survive.survivors import Survivors
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.torch.nested import moved
@@ -30,7 +31,7 @@ from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.ranks.consistency import max_difference
 from hpcdl.train.ranks.group import Group, SingleRankGroup
 from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, handed_over
-from hpcdl.train.strategies.base import StopFlag, Strategy, T
+from hpcdl.train.strategies.base import Strategy, T
 from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
 from hpcdl.train.strategies.sync import SyncStrategy
 from hpcdl.utils.listing import format_ranks
@@ -146,7 +147,7 @@ class AmongSurvivors(Strategy):
         self._unproven.difference_update(self.survivors.members)
         self._notify_changes(where)
 
-    def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
+    def stop_flag(self) -> AbstractContextManager[Preemption | None]:
         """Catch no signal: it makes the rank fail, and the others continue."""
         return nullcontext()
 

@@ -5,24 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from time import perf_counter
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
 from hpcdl.train.strategies.base import State, Strategy
-
-
-class Batch(Protocol):
-    """The samples on which a step is taken."""
-
-    @property
-    def samples(self) -> int:
-        """Its samples, on all ranks that share it."""
-
-    @property
-    def ends_epoch(self) -> bool:
-        """Whether it is the last of an epoch."""
 
 
 class Totals(NamedTuple):
@@ -37,7 +25,7 @@ class Totals(NamedTuple):
     samples: int
 
 
-class Sums[B_contra: Batch]:
+class Sums[B_contra]:
     """Decides which micro-batches this rank computes, and sums their gradients over the replicas.
 
     A constructor may set the strategy's `recipe`, `micro_batch` and `needs_same_ranks`.
