@@ -6,9 +6,8 @@ import json
 import os
 import re
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
 
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
@@ -18,16 +17,6 @@ from hpcdl.utils.logs import logger
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.progress import Result
-
-
-class Tracker(Protocol):
-    """One library's run. It is made from a key, and continues the run that has this key if there is one."""
-
-    def describe(self, settings: Mapping[str, Any]) -> None: ...
-
-    def log(self, values: Mapping[str, float], step: int) -> None: ...
-
-    def finish(self, status: int, is_interrupted: bool) -> None: ...
 
 
 class Mlflow:
@@ -98,6 +87,9 @@ class Wandb:
             self._run.finish(exit_code=status)
 
 
+type Tracker = Mlflow | Wandb
+"""One library's run. It is made from a key, and continues the run that has this key if there is one."""
+
 TRACKERS: dict[str, Callable[[str], Tracker]] = {"mlflow": Mlflow, "wandb": Wandb}
 
 
@@ -127,12 +119,9 @@ class ReportTo(Records):
             try:
                 self._trackers[name] = TRACKERS[name](self._key)
             except Exception as error:
-                is_missing = isinstance(error, ModuleNotFoundError) and error.name == name
-                if is_missing:
-                    reason = f"it is not installed: pip install {name}"
-                else:
-                    reason = f"{type(error).__name__}: {error}"
-                return f"--report-to {name}: {reason}"
+                if isinstance(error, ModuleNotFoundError) and error.name == name:
+                    return f"--report-to {name}: it is not installed: pip install {name}"
+                return f"--report-to {name}: {type(error).__name__}: {error}"
         return None
 
     def open(self, run: RunState) -> None:
@@ -140,15 +129,13 @@ class ReportTo(Records):
         if problem := self._connect():
             logger.warning("%s", problem)
         settings = json.loads(json.dumps(self.settings(run), default=json_default))
-        for name, tracker in [*self._trackers.items()]:
-            with self._dropping_on_error(name):
-                tracker.describe({key: value for key, value in settings.items() if value is not None})
+        given = {key: value for key, value in settings.items() if value is not None}
+        self._call_trackers(lambda tracker: tracker.describe(given))
 
     def write(self, kind: str, step: int, epoch: int, values: Mapping[str, float]) -> None:
         """Send each number under the name that it has in TensorBoard."""
-        for name, tracker in [*self._trackers.items()]:
-            with self._dropping_on_error(name):
-                tracker.log({f"{kind}/{key}": float(value) for key, value in {**values, "epoch": epoch}.items()}, step)
+        named = {f"{kind}/{key}": value for key, value in {**values, "epoch": epoch}.items()}
+        self._call_trackers(lambda tracker: tracker.log({key: float(value) for key, value in named.items()}, step))
 
     def on_end(self, run: RunState, result: Result) -> None:
         """Keep the result for `close`, as later callbacks may still mark it as failed."""
@@ -158,9 +145,8 @@ class ReportTo(Records):
     def close(self, error: BaseException | None) -> None:
         """End the trackers' runs."""
         status = self._result.status if self._result and not error else 1
-        for name, tracker in [*self._trackers.items()]:
-            with self._dropping_on_error(name):
-                tracker.finish(status, self._is_interrupted or isinstance(error, KeyboardInterrupt))
+        is_interrupted = self._is_interrupted or isinstance(error, KeyboardInterrupt)
+        self._call_trackers(lambda tracker: tracker.finish(status, is_interrupted))
         self._trackers, self._is_open = {}, False
 
     def state_dict(self) -> dict[str, Any]:
@@ -171,11 +157,11 @@ class ReportTo(Records):
         """Take the key of the run that is resumed."""
         self._key = state["key"]
 
-    @contextmanager
-    def _dropping_on_error(self, name: str) -> Iterator[None]:
-        """Drop a tracker that raises inside, with a warning, so that training continues."""
-        try:
-            yield
-        except Exception as error:
-            del self._trackers[name]
-            logger.warning("--report-to %s ends here: %s: %s", name, type(error).__name__, error)
+    def _call_trackers(self, call: Callable[[Tracker], None]) -> None:
+        """Make a call on each tracker. One that raises is dropped with a warning, so that training continues."""
+        for name, tracker in [*self._trackers.items()]:
+            try:
+                call(tracker)
+            except Exception as error:
+                del self._trackers[name]
+                logger.warning("--report-to %s ends here: %s: %s", name, type(error).__name__, error)
