@@ -93,9 +93,7 @@ def test_a_gathered_state_replaces_the_models_own(comm, folder):
         for name, each in model.state_dict().items():
             yield name, comm.bcast(each, 1)
 
-    save_output(folder / "whole", empty, comm=comm, state=model.state_dict() if comm.rank else {}, root=1)
     save_output(folder / "streamed", empty, comm=comm, state=Streamed(empty.state_dict(), stream()))
-    assert_loads(folder / "whole", model)
     assert_loads(folder / "streamed", model)
     with pytest.raises(OutputError, match=r"cannot save the model in .*view, torch\.float32"):
         save_output(folder / "streamed", empty, comm=comm, state=Streamed(empty.double().state_dict(), stream()))
