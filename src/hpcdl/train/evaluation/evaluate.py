@@ -140,9 +140,12 @@ def evaluate(
 
 
 class TrialError(Exception):
-    """A task's function has failed in a trial of the evaluation; raised on all ranks of its group."""
+    """A task's function has failed in a trial of the evaluation; raised on all ranks of its group.
 
-    def __init__(self, text: str, kind: str, in_metrics: bool, in_model: bool = False) -> None:
+    `kind` is the name of the error's class. One that is `in_metrics` of the whole set may be gone with more samples.
+    """
+
+    def __init__(self, text: str, kind: str, in_metrics: bool = False, in_model: bool = False) -> None:
         super().__init__(text, kind, in_metrics, in_model)
         self.kind, self.in_metrics, self.in_model = kind, in_metrics, in_model
 
@@ -156,7 +159,7 @@ class _Failures:
     def __init__(self, group: Group, task: Task, *, is_trial: bool) -> None:
         self._group, self._task, self._is_trial = group, task, is_trial
         self._error: Exception | None = None
-        self._report: tuple[str, str, bool, bool] | None = None
+        self._report: TrialError | None = None
 
     @contextmanager
     def catching(self, function: str) -> Iterator[None]:
@@ -174,11 +177,11 @@ class _Failures:
             if self._error is None:
                 model_error = explain_model_error(error, self._task) if self._task.path else None
                 self._error = error
-                self._report = model_error or text, error_type, function == "metrics()", bool(model_error)
+                self._report = TrialError(model_error or text, error_type, function == "metrics()", bool(model_error))
 
     def raise_on_all_ranks(self) -> None:
         if self._is_trial and (report := next(filter(None, self._group.gather(self._report)), None)):
-            raise TrialError(*report) from self._error
+            raise report from self._error
 
 
 @contextmanager

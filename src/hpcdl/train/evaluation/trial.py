@@ -6,7 +6,7 @@ import re
 import warnings
 from collections.abc import Mapping
 from time import perf_counter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from hpcdl.train.callbacks.evaluation import Best, missing_metric
 from hpcdl.train.config.fields import ConfigError
@@ -24,18 +24,6 @@ BATCH_GROWTH, TIME_LIMIT_S = 4, 2.0
 MAX_BATCHES = 2**20
 NUMERIC_ERRORS = ("ZeroDivisionError", "OverflowError", "FloatingPointError")
 """Errors that the predictions of an untrained model may cause."""
-
-
-class Outcome(NamedTuple):
-    """The result of a trial: the metrics' names, or the task's error."""
-
-    names: list[str]
-    error: str | None = None
-    kind: str = ""
-    """The name of the error's class."""
-    in_metrics: bool = False
-    """Whether the error is of the whole set's metrics, and so may be gone with more samples."""
-    in_model: bool = False
 
 
 def check_evaluation(run: RunState) -> None:
@@ -63,25 +51,24 @@ def check_evaluation(run: RunState) -> None:
         gathered = group.gather(
             (_run_trial(run, batches) if strategy.runs_callbacks else None, perf_counter() - start_time)
         )
-        outcomes = [outcome for outcome, _ in gathered if outcome]
-        outcome = next((candidate for candidate in outcomes if candidate.error), outcomes[0])
-        missing = {option: name for option, name in required.items() if name not in outcome.names}
-        if not (outcome.error or missing):
+        outcomes = [outcome for outcome, _ in gathered if outcome is not None]
+        outcome = next((error for error in outcomes if isinstance(error, TrialError)), outcomes[0])
+        if isinstance(outcome, list) and {*required.values()} <= {*outcome}:
             return
         covers_test_set = batches >= MAX_BATCHES or (not test.is_stream and batches * batch_size >= len(test))
         is_out_of_time = max(seconds for _, seconds in gathered) > TIME_LIMIT_S
-        if covers_test_set or (outcome.error and not outcome.in_metrics) or is_out_of_time:
+        if covers_test_set or (isinstance(outcome, TrialError) and not outcome.in_metrics) or is_out_of_time:
             break
         batches *= BATCH_GROWTH
-    if not outcome.error:
-        _raise_for_missing_metrics(missing, outcome.names, covers_test_set)
+    if isinstance(outcome, list):
+        _raise_for_missing_metrics(required, outcome, covers_test_set)
     elif outcome.kind in (*NUMERIC_ERRORS, ProbeError.__name__) or (
         outcome.kind == "ValueError" and outcome.in_metrics and not covers_test_set
     ):
-        logger.info("the evaluation could not be checked before training (%s)", outcome.error)
+        logger.info("the evaluation could not be checked before training (%s)", outcome)
     else:
         culprit = "model" if outcome.in_model else "evaluation"
-        raise ConfigError(f"the {culprit} fails on the first test samples, so nothing was trained: {outcome.error}")
+        raise ConfigError(f"the {culprit} fails on the first test samples, so nothing was trained: {outcome}")
 
 
 def _required_metrics(run: RunState) -> dict[str, str]:
@@ -106,22 +93,23 @@ def _has_custom_evaluation(run: RunState) -> bool:
     )
 
 
-def _run_trial(run: RunState, batches: int) -> Outcome:
-    """Evaluate a copy of the model on the first `batches` test batches."""
+def _run_trial(run: RunState, batches: int) -> list[str] | TrialError:
+    """Evaluate a copy of the model on the first `batches` test batches. Return the metrics' names, or the error."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
-            return Outcome([*run.strategy.try_evaluation(batches)])
+            return [*run.strategy.try_evaluation(batches)]
     except ProbeError as error:
-        return Outcome([], str(error), ProbeError.__name__)
+        return TrialError(str(error), ProbeError.__name__)
     except TrialError as error:
-        return Outcome([], str(error), error.kind, error.in_metrics, error.in_model)
+        return error
 
 
-def _raise_for_missing_metrics(missing: Mapping[str, str], names: list[str], covers_test_set: bool) -> None:
+def _raise_for_missing_metrics(required: Mapping[str, str], names: list[str], covers_test_set: bool) -> None:
     """Raise ConfigError for a missing metric, unless it is per class and its class may come later in the test set."""
-    for option, name in missing.items():
+    for option, name in required.items():
         by_class = re.fullmatch(r"(.*_)\d+", name)
         if by_class and not covers_test_set and any(known.startswith(by_class[1]) for known in names):
             continue  # that class may come later in the test set
-        raise ConfigError(missing_metric(option, name, names))
+        if name not in names:
+            raise ConfigError(missing_metric(option, name, names))
