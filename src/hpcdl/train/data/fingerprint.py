@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
-from torch import Tensor, contiguous_format, strided
+from torch import Tensor, strided
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from hpcdl.data import Stored
@@ -93,17 +93,20 @@ def source_of(data: Any) -> str | None:
         return f"{zlib.crc32(file.read(HEAD_BYTES)):08x}/{os.path.getsize(str(data))}"
 
 
+def row_chunks(values: Any, max_bytes: int) -> Iterator[Any]:
+    """Yield views of at most `max_bytes` that cover a tensor or an array in C order, a few rows at a time."""
+    if not values.ndim or values.nbytes <= max_bytes:
+        yield values
+        return
+    rows = max_bytes * len(values) // values.nbytes
+    for start in range(0, len(values), rows or 1):
+        yield from row_chunks(values[start : start + rows] if rows else values[start], max_bytes)
+
+
 def byte_chunks(values: Any) -> Iterator[bytes]:
     """Yield the bytes of a tensor or an array in C order, a few rows at a time."""
-    if values.ndim and values.nbytes > CHUNK_BYTES:
-        rows = CHUNK_BYTES * len(values) // values.nbytes
-        for start in range(0, len(values), rows or 1):
-            yield from byte_chunks(values[start : start + rows] if rows else values[start])
-    elif isinstance(values, Tensor):
-        # A copy, as a contiguous tensor of one element may have any stride.
-        yield as_bytes(values.detach().flatten().clone(memory_format=contiguous_format)).cpu().numpy().tobytes()
-    else:
-        yield values.tobytes()
+    for chunk in row_chunks(values, CHUNK_BYTES):
+        yield as_bytes(chunk).cpu().numpy().tobytes() if isinstance(chunk, Tensor) else chunk.tobytes()
 
 
 def _checksum_input(value: Any) -> Iterator[Any]:

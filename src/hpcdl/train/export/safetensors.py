@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import torch
@@ -15,6 +15,8 @@ from torch import Tensor
 
 from hpcdl.arrays.device import HOST
 from hpcdl.arrays.torch import dtype_name
+from hpcdl.torch.objects import as_bytes
+from hpcdl.train.data.fingerprint import row_chunks
 
 DTYPES = {
     "bool": "BOOL",
@@ -74,26 +76,13 @@ def write_safetensors(path: Path, shapes: Mapping[str, Tensor], tensors: Iterabl
             if name not in starts or (tensor.shape, tensor.dtype) != (shapes[name].shape, shapes[name].dtype):
                 raise ValueError(f"{name}, {tensor.dtype} {tuple(tensor.shape)}, is not among the tensors to write")
             file.seek(8 + len(text) + starts.pop(name))
-            for chunk in _chunks(tensor.detach()):
+            for chunk in row_chunks(tensor.detach(), CHUNK_BYTES):
                 file.write(_little_endian_bytes(chunk).numpy().data)
     if starts:
         raise ValueError(f"no values were given for {', '.join(starts)}")
 
 
-def _chunks(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield views of at most CHUNK_BYTES that cover the tensor in row-major order."""
-    size = tensor.numel() * tensor.element_size()
-    if size <= CHUNK_BYTES:
-        yield from [tensor] if size else []
-    elif rows := CHUNK_BYTES // (size // len(tensor)):
-        yield from tensor.split(rows)  # type: ignore[no-untyped-call]
-    else:
-        for row in tensor:
-            yield from _chunks(row)
-
-
 def _little_endian_bytes(chunk: Tensor) -> Tensor:
-    flat = chunk.to(HOST.name).resolve_conj().resolve_neg().contiguous()
-    data = flat.as_strided((flat.numel(),), (1,)).view(torch.uint8)
+    data = as_bytes(chunk.to(HOST.name))
     width = chunk.element_size() // (2 if chunk.is_complex() else 1)
     return data if sys.byteorder == "little" else data.view(-1, width).flip(1).flatten()

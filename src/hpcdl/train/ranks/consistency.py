@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.torch.objects import as_bytes
+from hpcdl.train.data.fingerprint import row_chunks
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -54,15 +55,9 @@ def hash_line(model: nn.Module, gather: Callable[[object], object] = lambda valu
 
 
 def _chunks(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield a tensor's elements in C order, at most CHUNK at a time."""
+    """Return a tensor's elements in C order, at most CHUNK at a time."""
     tensor = tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()
-    if tensor.numel() <= CHUNK:
-        yield from [tensor.reshape(-1)] if tensor.numel() else ()
-    elif len(tensor) == 1:
-        yield from _chunks(tensor[0])
-    else:
-        for rows in torch.split(tensor, max(1, CHUNK // tensor[0].numel())):
-            yield from _chunks(rows)
+    return (chunk.reshape(-1) for chunk in row_chunks(tensor, CHUNK * tensor.element_size()) if chunk.numel())
 
 
 def _merged_on_host(pieces: Iterable[Tensor]) -> Iterator[Tensor]:
