@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -178,3 +178,11 @@ class Meter:
         new = {name: value - self.logged_sums.get(name, 0.0) for name, value in self.sums.items()}
         self.logged_sums = dict(self.sums)
         return new
+
+
+def added_by_name(sums: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    """Return the total of each name. A name that one of them lacks counts as 0 there."""
+    total = Meter()
+    for terms in sums:
+        total.add(terms)
+    return total.sums

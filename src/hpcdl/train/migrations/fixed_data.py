@@ -11,23 +11,13 @@ from copy import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.train.checkpoint.lookahead import query_resumed_state
-
 if TYPE_CHECKING:
-    from mpi4py import MPI
-
-    from hpcdl.train.config import TrainConfig
     from hpcdl.train.task.definition import Task
 
 
 def has_fixed_data(saved: Mapping[str, Any]) -> bool:
     """Return whether the trainer's state in a checkpoint is of such a run."""
     return not saved.get("follows_data")
-
-
-def resumes_fixed_data(config: TrainConfig, comm: MPI.Intracomm) -> bool:
-    """Return whether the configuration resumes such a run (a collective call). No tensor is read."""
-    return bool(query_resumed_state(config, comm, has_fixed_data))
 
 
 def with_fixed_data(task: Task) -> Task:
