@@ -28,7 +28,7 @@ from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.gradients import Gradients
 from hpcdl.torch.learner import autocast
 from hpcdl.torch.pipeline.link import pack
-from hpcdl.torch.pipeline.stages import Mesh, Pipeline, local_part, mesh_of
+from hpcdl.torch.pipeline.stages import Pipeline, local_part, mesh_of
 from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.train.config import PipelineConfig
 from hpcdl.train.config.fields import changed, flag
@@ -48,7 +48,7 @@ from hpcdl.train.layouts.pipeline.state import (
 )
 from hpcdl.train.progress import Interrupted
 from hpcdl.train.ranks.consistency import sha256_of_tensors, spread
-from hpcdl.train.ranks.group import Group
+from hpcdl.train.ranks.group import CommGroup, Group
 from hpcdl.train.ranks.process_group import start_process_group
 from hpcdl.train.strategies.base import PASSES_BETWEEN_POLLS, MakeModel, Strategy
 from hpcdl.train.sums.algorithm import algorithm_of
@@ -59,8 +59,6 @@ from hpcdl.train.task.probing import Access, ProbeError, copy_of, free, probing,
 from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
-    from mpi4py import MPI
-
     from hpcdl.train.task.definition import Task
 
 
@@ -87,7 +85,10 @@ class PipelineLayout(Layout):
         start_process_group(self.comm, algorithm_of(mode.algorithm))
         self.mode, self.mesh = mode, mesh_of(mode.stages, mode.split)
         strategy.data_rank, strategy.data_size = self.mesh.replica, self.mesh.shape[0]
-        self._replicas = _Replicas(self.mesh)
+        comm, replica_ranks = self.comm, mode.stages * mode.split
+        split: Any = partial(watched(comm).Split, comm.rank % replica_ranks, comm.rank)
+        self.replicas_comm = channel(comm).other(f"replicas of {replica_ranks} ranks", split)
+        """The ranks that hold the same part of the same stage."""
         self._last_stage_rank = (mode.stages - 1) * mode.split
         """The first rank of the first replica's last stage."""
         samples = -(-strategy.batch_size // strategy.data_size)
@@ -115,14 +116,7 @@ class PipelineLayout(Layout):
     @property
     def replicas(self) -> Group:
         """The ranks that hold the same part of the same stage."""
-        return self._replicas
-
-    @property
-    def replicas_comm(self) -> MPI.Intracomm:
-        """The ranks that hold the same part of the same stage. Its first use is a collective call."""
-        comm, replica_ranks = self.comm, self.mode.stages * self.mode.split
-        split = partial(watched(comm).Split, comm.rank % replica_ranks, comm.rank)
-        return channel(comm).other(f"replicas of {replica_ranks} ranks", cast("Callable[[], MPI.Intracomm]", split))
+        return CommGroup(self.replicas_comm)
 
     # ---- building ------------------------------------------------------------------------------------------------
 
@@ -167,7 +161,7 @@ class PipelineLayout(Layout):
 
         def checked_loss(full_model: nn.Module) -> Loss:
             access = Access(copied=nullcontext, parameters=lambda _: self.pipeline.stage.parameters())
-            return self.strategy.check_loss(full_model, access, self._replicas)
+            return self.strategy.check_loss(full_model, access, self.replicas)
 
         loss_on_last_stage: Loss | None
         try:
@@ -178,7 +172,7 @@ class PipelineLayout(Layout):
                         self._try_loss(task, None)
                 loss_on_last_stage = self._on_last_stage(checked_loss)
         except ProbeError as error:
-            loss_on_last_stage = self.strategy.check_loss(self.model, without_copy(error), self._replicas)
+            loss_on_last_stage = self.strategy.check_loss(self.model, without_copy(error), self.replicas)
         # The loss may need larger micro-batches, and all stages must use the same size.
         batches.min_samples, size = watched(self.comm).bcast(
             (batches.min_samples, batches.loading.micro_batch), self._last_stage_rank
@@ -270,7 +264,7 @@ class PipelineLayout(Layout):
         if self.strategy.data_size > 1 and not self.strategy.is_reproducible:
             for buffer in self.strategy.module.buffers():
                 values = buffer.detach().contiguous()
-                dist.broadcast(values, group=self._replicas.group, group_src=0)
+                dist.broadcast(values, group=self.mesh.mesh.get_group("data"), group_src=0)
                 if not buffer.is_contiguous() and 0 not in buffer.stride():
                     buffer.detach().copy_(values)
 
@@ -289,7 +283,7 @@ class PipelineLayout(Layout):
     def _evaluate(self, **options: Any) -> dict[str, float]:
         def evaluate_or_error(full_model: nn.Module) -> dict[str, float] | TrialError | Interrupted:
             try:
-                return self.strategy.evaluate_among(self._replicas, model=full_model, **options)
+                return self.strategy.evaluate_among(self.replicas, model=full_model, **options)
             except (TrialError, Interrupted) as error:
                 return error
 
@@ -339,21 +333,6 @@ class PipelineLayout(Layout):
         state = Streamed(self.model.state_dict(), gather_state(self.model, self.pipeline))
         record = record_of_run(self.strategy.task, self.strategy.batches)
         save_output(directory, self.model, self.strategy.task, comm=self.comm, state=state, record=record)
-
-
-class _Replicas:
-    """The ranks that hold the same part of the same stage, as a `Group`."""
-
-    def __init__(self, mesh: Mesh) -> None:
-        self.group = mesh.mesh.get_group("data")
-        self.rank = mesh.replica
-        self.size = mesh.shape[0]
-
-    def gather(self, value: T) -> list[T]:
-        values = [value] * self.size
-        if self.size > 1:
-            dist.all_gather_object(values, value, self.group)
-        return values
 
 
 @contextmanager
