@@ -41,5 +41,6 @@ def step[B: (GlobalBatch, Share)](layout: Layout, sums: Sums[B], update: Update,
         "seen": totals.samples,
     }
     figures |= {"seconds": perf_counter() - start_time, "waited_s": layout.waited_s + sums.waited_s - waited_s}
-    figures |= layout.loss_terms(is_applied) | sums.end_step(is_applied)
+    terms = layout.strategy.loss.terms.take()  # the other entries of a loss dict
+    figures |= (terms if is_applied else {}) | sums.end_step(is_applied)
     return StepResult(batch.samples, figures, skipped=not is_applied, ends_epoch=batch.ends_epoch)

@@ -78,11 +78,6 @@ class Layout:
         """Run a micro-batch forward and backward, as `Strategy.backward` describes."""
         return Strategy.backward(self.strategy, micro, samples, before_backward)
 
-    def loss_terms(self, is_applied: bool) -> dict[str, float]:
-        """Return this rank's sums of the other entries of a loss dict in this step."""
-        terms = self.strategy.loss.terms.take()
-        return terms if is_applied else {}
-
     def settle(self) -> None:
         """Complete the exchanges after which all replicas have the same model."""
 

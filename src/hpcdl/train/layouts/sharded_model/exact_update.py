@@ -14,6 +14,7 @@ from hpcdl.torch.exact.shards import sharded_like
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.sharded.layout import ALIGNMENT
 from hpcdl.torch.sharded.wrapped import class_of, is_elementwise, restricted
+from hpcdl.train.layouts.pipeline.state import start_of_rows
 from hpcdl.train.layouts.sharded_model.gradients import RowGradients
 from hpcdl.train.layouts.sharded_model.module import ShardedModel
 from hpcdl.train.layouts.sharded_model.shards import local
@@ -29,9 +30,8 @@ class _Window:
     """What the optimiser sees of a sharded parameter: all of it, or this rank's rows padded to ALIGNMENT."""
 
     def __init__(self, parameter: DTensor, *, is_full: bool) -> None:
-        mesh = parameter.device_mesh
         total = parameter.numel()
-        start = min(total, -(-len(parameter) // mesh.size()) * parameter.shape[1:].numel() * mesh.get_local_rank())
+        start = start_of_rows(parameter)
         self._parameter, self._is_full, self._local_shape = parameter, is_full, local(parameter).shape
         stop = start + self._local_shape.numel()
         self._left_padding = start if is_full else start % ALIGNMENT

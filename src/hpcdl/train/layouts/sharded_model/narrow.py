@@ -12,15 +12,15 @@ from torch import Tensor
 from hpcdl.compress.wire import Wire
 
 
-class CustomReduceScatter:
-    """What `set_custom_reduce_scatter` needs besides the call itself."""
+class CustomCollective:
+    """What `set_custom_reduce_scatter` and `set_custom_all_gather` need besides the call itself."""
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Return a buffer for the gradients."""
+        """Return a buffer for the gradients or the parameters."""
         return torch.empty(*size, dtype=dtype, device=device)
 
 
-class NarrowReduceScatter(CustomReduceScatter):
+class NarrowReduceScatter(CustomCollective):
     """For `set_custom_reduce_scatter`. Parameters are still gathered in their own dtype."""
 
     def __init__(self, wire: Wire) -> None:

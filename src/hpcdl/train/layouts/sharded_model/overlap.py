@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hpcdl.arrays.handoff import Handoff
-from hpcdl.train.layouts.sharded_model.narrow import CustomReduceScatter
+from hpcdl.train.layouts.sharded_model.narrow import CustomCollective
 from hpcdl.train.layouts.sharded_model.shards import local
 
 ReduceScatter = Callable[[Tensor, Tensor, Any, Any], object]
@@ -25,7 +25,7 @@ def plain_reduce_scatter(output: Tensor, gradients: Tensor, group: Any, op: Any)
     (getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor)(output, gradients, op, group)
 
 
-class PlainReduceScatter(CustomReduceScatter):
+class PlainReduceScatter(CustomCollective):
     """Takes the place of another custom reduce-scatter, as `fully_shard` has no way back to its default."""
 
     def __call__(
@@ -92,7 +92,7 @@ class Overlap:
 
 
 @dataclass(eq=False)
-class OverlappedReduceScatter(CustomReduceScatter):
+class OverlappedReduceScatter(CustomCollective):
     """For `set_custom_reduce_scatter` of the block with these parameters."""
 
     overlap: Overlap

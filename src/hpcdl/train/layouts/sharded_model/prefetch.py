@@ -6,19 +6,15 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from hpcdl.torch.private import in_backward
+from hpcdl.train.layouts.sharded_model.narrow import CustomCollective
 
 
-class AsyncAllGather:
+class AsyncAllGather(CustomCollective):
     """For `set_custom_all_gather`. `fully_shard` prefetches for backward, but by a blocking call on another stream."""
-
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Return a buffer for the parameters."""
-        return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
         """Start the all-gather, and return its work."""

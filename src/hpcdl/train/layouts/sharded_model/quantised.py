@@ -13,10 +13,10 @@ from torch import Tensor
 from hpcdl.compress.codecs import Levels, Noise
 from hpcdl.compress.quantise import QSGD
 from hpcdl.compress.wire import Wire
-from hpcdl.train.layouts.sharded_model.narrow import CustomReduceScatter
+from hpcdl.train.layouts.sharded_model.narrow import CustomCollective
 
 
-class QuantisedReduceScatter(CustomReduceScatter):
+class QuantisedReduceScatter(CustomCollective):
     """For `set_custom_reduce_scatter`. A rank sends each shard to its owner, which adds them up in the order of ranks.
 
     The rounding is unbiased, so nothing is kept from one call to the next. A rank's own shard is not rounded.
