@@ -74,10 +74,6 @@ def _independent_option() -> Any:
     )
 
 
-def _bucket_cap_option() -> Any:
-    return option(25.0, POSITIVE.up_to(2**40), "gradients are reduced in buckets of up to this many MiB")
-
-
 def _overlap_option() -> Any:
     return option(
         "auto",
@@ -379,7 +375,9 @@ class PipelineConfig(CompressedConfig):
     split: int = option(1, POSITIVE_INT, "tensor-parallel size: linear layers are split among N ranks")
     pipeline_schedule: str = option("1f1b", one_of("1f1b", "gpipe"), "the order of forward and backward passes")
     algorithm: str | Callable[..., Any] | None = _algorithm_option()
-    bucket_cap_mb: float = _bucket_cap_option()
+    bucket_cap_mb: float = option(
+        25.0, POSITIVE.up_to(2**40), "gradients are reduced in buckets of up to this many MiB"
+    )
     overlap: str | bool = _overlap_option()
     shard: str | None = _shard_option()
     independent: str | bool = _independent_option()

@@ -210,26 +210,22 @@ class PrivateRandomness:
 
 
 class IterationState:
-    """What a sampler or a stream carries from one pass to the next: its generators and its integer attributes."""
+    """What a stream carries from one pass to the next: its generators and its integer attributes."""
 
-    def __init__(self, *owners: Any, generators: list[Any]) -> None:
+    def __init__(self, stream: Any, generators: list[Any]) -> None:
         self._generators = generators
-        self._attributes = [getattr(owner, "__dict__", {}) for owner in owners]
-        self._counters = [
-            {name: value for name, value in attributes.items() if type(value) is int} for attributes in self._attributes
-        ]
+        self._attributes = getattr(stream, "__dict__", {})
+        self._counters = {name: value for name, value in self._attributes.items() if type(value) is int}
 
     def get(self) -> dict[str, Any]:
         """Return the generators' states, and the attributes that have changed since this object was made."""
-        counters = []
-        for initial, current in zip(self._counters, self._attributes, strict=True):
-            names = [name for name in initial if type(current.get(name)) is int]
-            counters.append({name: current[name] for name in names if current[name] != initial[name]})
-        return {"generators": [get_state(generator) for generator in self._generators], "counters": counters}
+        current = self._attributes
+        names = [name for name in self._counters if type(current.get(name)) is int]
+        changed = {name: current[name] for name in names if current[name] != self._counters[name]}
+        return {"generators": [get_state(generator) for generator in self._generators], "counters": [changed]}
 
     def set(self, state: dict[str, Any]) -> None:
         """Restore what `get` returned."""
         for generator, saved in zip(self._generators, state["generators"], strict=False):
             set_state(generator, saved)
-        for attributes, initial, changed in zip(self._attributes, self._counters, state["counters"], strict=False):
-            attributes.update(initial | changed)
+        self._attributes.update(self._counters | state["counters"][0])

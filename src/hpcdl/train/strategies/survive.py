@@ -254,12 +254,10 @@ class AmongSurvivors(Strategy):
     def write(self, action: Callable[[MPI.Intracomm], T], what: str) -> T | None:
         """Run the action on the lowest member, and on the next if that one fails. Its error is raised on all."""
         while True:
-            result: T | None = None
             report: Report[T] = None
             if self._group.rank == 0:
                 try:
-                    result = action(MPI.COMM_SELF)
-                    report = (result, None)
+                    report = (action(MPI.COMM_SELF), None)
                 except (CheckpointError, OutputError) as error:
                     report = (None, (type(error), str(error)))
             reports: list[Report[T]] = self._group.gather(report)

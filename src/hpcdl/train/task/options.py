@@ -217,7 +217,7 @@ def _make_option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOptio
             return option(Optional[annotation] if parameter.default is None else annotation)  # noqa: UP045
     example = next((value for value in defaults if value is not None and value is not REQUIRED), None)
     inferred = _inferred_type(example)
-    if inferred is str or _is_path(example):
+    if inferred is str or isinstance(example, PurePath):
         return option(inferred | None)
     return option(inferred, fallback=None if inferred is Any else Optional[_relaxed_type(example)])  # noqa: UP045
 
@@ -235,10 +235,6 @@ def _annotation(function: Callable[..., Any], parameter: Parameter) -> Any:
     return None if annotation in (parameter.empty, Any, object) else annotation
 
 
-def _is_path(value: Any) -> bool:
-    return isinstance(value, PurePath)
-
-
 def _inferred_type(example: Any) -> Any:
     """Return the type that a default stands for."""
     if type(example) in (list, tuple, set, frozenset):
@@ -246,7 +242,7 @@ def _inferred_type(example: Any) -> Any:
         inner = kinds.pop() if len(kinds) == 1 else float if kinds == {int, float} else Any
         container: Any = type(example)
         return container[inner, ...] if container is tuple else container[inner]
-    if _is_path(example):
+    if isinstance(example, PurePath):
         return Path
     return type(example) if type(example) in (bool, int, float, str, dict) or isinstance(example, Enum) else Any
 
