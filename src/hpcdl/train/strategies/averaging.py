@@ -58,6 +58,7 @@ class AveragingStrategy(Strategy):
     allows_rank_data = True
     averaging: Averaging
     stops_between_sync_points = True
+    _polls_in_step = True
 
     def make_averaging(self) -> Averaging:
         """Return the object that averages the model over the ranks."""

@@ -86,6 +86,7 @@ class FederatedStrategy(Strategy):
     allows_rank_data = True
     name = "federated"
     restores_parameters = True
+    _polls_in_step = True
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)

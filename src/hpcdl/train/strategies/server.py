@@ -72,7 +72,6 @@ class ServedStrategy(Strategy):
     """A step is an update by the servers, and an epoch ends when a training set's worth of samples has counted."""
 
     allows_rank_data = True
-    can_abandon_step = False
     asynchronous = False
     """Whether each worker goes through its shares at its own speed, instead of computing the servers' current step."""
 

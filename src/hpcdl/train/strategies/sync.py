@@ -41,6 +41,7 @@ class SyncStrategy(Strategy):
     name = "sync"
     is_lockstep = True
     takes_sync_options = True
+    _polls_in_step = True
     module: Any
     _built_in_ema: MovingAverage | None = None
     """The moving average of --ema. It is evaluated and exported, while `model` keeps the trained values."""
