@@ -5,9 +5,11 @@ from __future__ import annotations
 from time import perf_counter
 from typing import Protocol
 
+from hpcdl.train.data import GlobalBatch
 from hpcdl.train.layouts.base import Layout
 from hpcdl.train.progress import StepResult
-from hpcdl.train.sums.base import Batch, Sums
+from hpcdl.train.sums.base import Sums
+from hpcdl.train.sums.local import Share
 
 
 class Update(Protocol):
@@ -23,7 +25,7 @@ class Update(Protocol):
         """Unscale, clip and step. Return False if loss scaling has skipped the step."""
 
 
-def step[B: Batch](layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
+def step[B: (GlobalBatch, Share)](layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
     """Compute the gradient of a batch's mean loss, and update the parameters by it."""
     start_time = perf_counter()
     waited_s = layout.waited_s + sums.waited_s
@@ -39,5 +41,6 @@ def step[B: Batch](layout: Layout, sums: Sums[B], update: Update, batch: B) -> S
         "seen": totals.samples,
     }
     figures |= {"seconds": perf_counter() - start_time, "waited_s": layout.waited_s + sums.waited_s - waited_s}
-    figures |= layout.loss_terms(is_applied) | sums.end_step(is_applied)
+    terms = layout.strategy.loss.terms.take()  # the other entries of a loss dict
+    figures |= (terms if is_applied else {}) | sums.end_step(is_applied)
     return StepResult(batch.samples, figures, skipped=not is_applied, ends_epoch=batch.ends_epoch)

@@ -58,6 +58,7 @@ class AveragingStrategy(Strategy):
     allows_rank_data = True
     averaging: Averaging
     stops_between_sync_points = True
+    _polls_in_step = True
 
     def make_averaging(self) -> Averaging:
         """Return the object that averages the model over the ranks."""
@@ -81,11 +82,6 @@ class AveragingStrategy(Strategy):
     def splits_batches(self) -> bool:
         """Whether a rank's share, on which it takes its own step, is cut into micro-batches."""
         return self._needs_micro_batches(self.data_size)
-
-    @property
-    def can_abandon_step(self) -> bool:
-        """True unless a subclass overrides a part of the step."""
-        return self._has_built_in_steps()
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step on this rank's share of the batch, and average if that is due."""

@@ -86,6 +86,7 @@ class FederatedStrategy(Strategy):
     allows_rank_data = True
     name = "federated"
     restores_parameters = True
+    _polls_in_step = True
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
@@ -190,11 +191,6 @@ class FederatedStrategy(Strategy):
             with self._undone_if_interrupted():
                 result = self._round()
             yield result
-
-    @property
-    def can_abandon_step(self) -> bool:
-        """True unless a subclass overrides a part of the round."""
-        return self._has_built_in_steps()
 
     @property
     def passes_ahead(self) -> int:

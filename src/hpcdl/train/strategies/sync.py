@@ -41,6 +41,7 @@ class SyncStrategy(Strategy):
     name = "sync"
     is_lockstep = True
     takes_sync_options = True
+    _polls_in_step = True
     module: Any
     _built_in_ema: MovingAverage | None = None
     """The moving average of --ema. It is evaluated and exported, while `model` keeps the trained values."""
@@ -131,11 +132,6 @@ class SyncStrategy(Strategy):
 
     def _parts_summary(self) -> str:
         return ", ".join(filter(None, [self.layout.summary, self.sums.summary]))
-
-    @property
-    def can_abandon_step(self) -> bool:
-        """True unless a subclass overrides a part of the step."""
-        return self._has_built_in_steps()
 
     @property
     def random_stream(self) -> int:
