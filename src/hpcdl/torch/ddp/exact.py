@@ -236,7 +236,7 @@ class ExactReducer(Reducer):
         self._reset()  # first, so that all ranks are between steps if the check raises
         summary = Summary(*maxima[: len(Summary._fields)])
         magnitudes = maxima[len(Summary._fields) :]
-        self._guard.check(summary, parts, AllRanks(self.comm).reduce, self.comm.rank, self.comm.size)
+        self._guard.check(summary, parts, AllRanks(self.comm))
         self._steps += 1
         self._sums.fit(magnitudes, parts)
         self._sums.add_up(self._reduce, average=self.average)

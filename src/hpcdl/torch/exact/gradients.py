@@ -284,7 +284,7 @@ class ExactGradients:
             return False
         try:
             # Compare the models. This returns False if a rank fails during one of its all-reduces.
-            return self._guard.check(summary, parts, group.reduce, group.rank, max(group.members) + 1)
+            return self._guard.check(summary, parts, group)
         except DriftError as error:
             if not self.audit or not error.outvoted:
                 raise

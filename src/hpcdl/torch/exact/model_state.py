@@ -9,22 +9,20 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpcdl.errors import HpcdlError, MismatchError, in_step
 from hpcdl.torch.checksums import bits, checksum, is_known_equal, read
+from hpcdl.torch.exact.members import Among, host_vector, try_gather
+from hpcdl.torch.objects import tensor_problem
 from hpcdl.torch.private import version
-
-Reduce = Callable[[Tensor, str], bool]
-"""An all-reduce in place, which returns False if a rank failed."""
 
 STATISTICS = {
     "_NormBase": ("running_mean", "running_var", "num_batches_tracked"),
@@ -126,23 +124,14 @@ class StateGuard:
 
     def broadcastable(self) -> dict[str, Tensor]:
         """Return the tensors that must be equal on all ranks and that a broadcast can write to, by name."""
-        tensors = {}
-        for name, tensor in (self._tensors("_parameters") | self._tensors("_buffers")).items():
-            if tensor.layout != torch.strided or tensor.is_quantized:
-                continue
-            if all(stride or length < 2 for stride, length in zip(tensor.stride(), tensor.shape, strict=True)):
-                tensors[name] = tensor
-        return tensors
+        tensors = self._tensors("_parameters") | self._tensors("_buffers")
+        # One on the meta device is a mistake, which the broadcast reports.
+        return {name: tensor for name, tensor in tensors.items() if tensor.is_meta or not tensor_problem(tensor)}
 
     def forbid_changes(self, buffers: Iterable[str]) -> None:
         """Refuse a forward pass that changes these buffers, even if they are moving averages."""
         for name in buffers:
             self._summable.pop(name, None)
-
-    @property
-    def averaged(self) -> Mapping[str, Tensor]:
-        """After `begin`: the buffers whose changes are averaged in this step."""
-        return self._averaged
 
     def begin(self, step: int) -> None:
         """Remember the state before the step's first micro-batch."""
@@ -154,11 +143,12 @@ class StateGuard:
         buffers = self._tensors("_buffers")
         modules = {prefix: module for prefix, module, _ in self._modules}
         # The sums have no room for a buffer that was resized or replaced between steps: it must not change.
-        self._averaged = {
+        self.averaged = {
             name: buffer
             for name, buffer in buffers.items()
             if self._summable.get(name) == (modules[name[: name.rfind(".") + 1]], buffer.numel())
         }
+        """The buffers whose changes are averaged in this step."""
         self._buffer_snapshots = {name: self._snapshot(name, buffer) for name, buffer in buffers.items()}
         self._differences: list[tuple[str, Tensor]] = []
         self.remember_parameters()
@@ -224,7 +214,7 @@ class StateGuard:
         unproven = summary.was_idle or (parts > 1 and not summary.saw_repetition)
         return bool(summary.changed_parameters and not summary.has_problem and unproven)
 
-    def check(self, summary: Summary, parts: int, reduce: Reduce, rank: int, ranks: int) -> bool:
+    def check(self, summary: Summary, parts: int, group: Among) -> bool:
         """Raise the same error on all ranks if the result would depend on their number, or their models differ.
 
         `summary` is the maximum over all ranks. Return False if a rank failed during an all-reduce.
@@ -235,12 +225,12 @@ class StateGuard:
                 self._changed_parameters[0], "is changed in forward, which ranks may run more or less often"
             )
         if summary.has_problem or unproven:
-            if (problems := _allgather_by_reduce(self._problem, reduce, rank, ranks)) is None:
+            if (problems := try_gather(group, self._problem)) is None:
                 return False
-            raise in_step(HpcdlError(min(filter(None, problems.values()))))
+            raise in_step(HpcdlError(min(filter(None, problems))))
         samples_differ = summary.sample_hash + summary.negated_sample_hash != 0
         is_due = summary.needs_check or summary.is_first_step or summary.changed_parameters or samples_differ
-        if is_due and not self._compare_all_tensors(bool(summary.is_first_step), reduce, rank, ranks):
+        if is_due and not self._compare_all_tensors(bool(summary.is_first_step), group):
             return False
         self.is_first_step = False
         return True
@@ -264,7 +254,7 @@ class StateGuard:
 
     def _snapshot(self, name: str, buffer: Tensor) -> tuple[torch.Size, torch.dtype, Tensor | None]:
         """Return a buffer's shape and dtype, and a copy of its bits unless its changes are averaged."""
-        return buffer.shape, buffer.dtype, None if name in self._averaged else bits(buffer).clone()
+        return buffer.shape, buffer.dtype, None if name in self.averaged else bits(buffer).clone()
 
     def _hash_parameters(self) -> None:
         for name, hashes in self._hashes_after.items():
@@ -337,7 +327,7 @@ class StateGuard:
 
     # ---- between the ranks ---------------------------------------------------------------------------------------
 
-    def _compare_all_tensors(self, is_first_step: bool, reduce: Reduce, rank: int, ranks: int) -> bool:
+    def _compare_all_tensors(self, is_first_step: bool, group: Among) -> bool:
         """Raise DriftError on all ranks if any tensor differs between them. Return False if a rank failed.
 
         Buffers that forward creates are compared only between the ranks that have run a micro-batch.
@@ -345,10 +335,8 @@ class StateGuard:
         replicated = _hashes(self._replicated_tensors(with_caches=is_first_step).items() if self._compares else ())
         created = _hashes(item for item in self._tensors("_buffers").items() if item[0] not in self._initial_buffers)
         created_range = (_digest(created), -_digest(created)) if self._parts_done else (-inf, -inf)
-        message = torch.from_numpy(
-            np.array([_digest(replicated), -_digest(replicated), *created_range, self._has_created_buffer], np.float32)
-        )
-        if not reduce(message, "max"):
+        message = host_vector([_digest(replicated), -_digest(replicated), *created_range, self._has_created_buffer])
+        if not group.reduce(message, "max"):
             return False
         high, negated_low, high_created, negated_low_created, any_created = message.tolist()
         replicated_differ = high != -negated_low
@@ -357,9 +345,9 @@ class StateGuard:
         local_hashes: dict[str, str] | None = replicated
         if not replicated_differ:
             local_hashes = created if self._parts_done else None
-        if (tables := _allgather_by_reduce(local_hashes, reduce, rank, ranks)) is None:
+        if (gathered := try_gather(group, local_hashes)) is None:
             return False
-        tables = {rank: table for rank, table in tables.items() if table is not None}
+        tables = {rank: table for rank, table in zip(group.members, gathered, strict=True) if table is not None}
         names = dict.fromkeys(name for table in tables.values() for name in table)
         name = next(name for name in names if len({table.get(name) for table in tables.values()}) > 1)
         majority_hash, votes = Counter(table.get(name) for table in tables.values()).most_common(1)[0]
@@ -393,16 +381,3 @@ def _hashes(named_tensors: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
 def _digest(value: object) -> int:
     """Return a 24-bit hash of a JSON value, which a float32 holds exactly."""
     return crc32(json.dumps(value, sort_keys=True).encode()) >> 8
-
-
-def _allgather_by_reduce(value: object, reduce: Reduce, rank: int, ranks: int) -> dict[int, Any] | None:
-    """Return every rank's JSON value, or None if a rank failed. A fault-tolerant group has only all-reduces."""
-    text = np.frombuffer(json.dumps(value).encode(), np.uint8)
-    longest = torch.from_numpy(np.array([len(text)]))
-    if not reduce(longest, "max"):
-        return None
-    table = np.zeros((ranks, int(longest) // 4 + 1), np.int32)
-    table[rank].view(np.uint8)[: len(text)] = text
-    if not reduce(torch.from_numpy(table), "sum"):
-        return None
-    return {rank: json.loads(row.tobytes().rstrip(b"\0")) for rank, row in enumerate(table) if row.any()}
