@@ -35,7 +35,8 @@ def test_each_conversion_is_found(has_guards, monkeypatch):
         monkeypatch.delattr(torch._C._dynamo.guards, "TensorGuards")
     for convert in CONVERSIONS:
         model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Conv2d(2, 2, 3))
-        changes = Changes(Wrapped({"module": model}, ()), list(model.named_parameters()))
+        changes = Changes(Wrapped({"module": model}, ()))
+        changes.cover(list(model.named_parameters()))
         assert not changes.find()
         model[1].weight.data = convert(model[1].weight.data)
         assert [name for name, _ in changes.find()] == ["1.weight"]

@@ -15,7 +15,6 @@ import hpcdl
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.gradients import can_take_result
 from hpcdl.torch.ddp.guards import listen
-from hpcdl.torch.ddp.parameter_changes import Changes
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.status import DENSE, NEW_GRADIENT, Status
 from hpcdl.torch.exact.device_sums import sums_for
@@ -76,7 +75,7 @@ class ExactReducer(Reducer):
         """Whether the running backward pass has reached the outputs of one with the flag on."""
         listen(self)
 
-    def _rebuild(self, changes: Changes, changed: NamedTensors) -> None:
+    def _rebuild(self, changed: NamedTensors) -> None:
         """Refuse a changed layer: the sums have a fixed set of parameters."""
         raise in_step(
             RuntimeError(

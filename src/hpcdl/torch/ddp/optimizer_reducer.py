@@ -113,7 +113,7 @@ class StepReducer(Reducer):
         gradient = parameter.grad
         if gradient is None:
             return
-        if self.gradients.as_views and self.changes and not self.changes.is_covered(parameter):
+        if self.gradients.as_views and not self.changes.is_covered(parameter):
             return  # a converted parameter gets its new place in the step
         if gradient.requires_grad:
             slot.store_gradient()  # raises
