@@ -95,8 +95,10 @@ class Witness:
         for source, reduction, names, _ in unread:
             self._keep(source, reduction, {name for name in names if not next(finite)})
 
-    def end_reduction(self) -> bool:
-        """Return whether any gradient of this reduction was not finite."""
+    def end_reduction(self, *, waits: bool) -> bool:
+        """Return whether any gradient of this reduction was not finite. Unless it `waits`, ignore buckets on a GPU."""
+        if waits:
+            self.read_back()
         self._reductions += 1
         return any(reduction == self._reductions - 1 for reduction, _, _ in self._observations)
 
