@@ -124,8 +124,13 @@ class Learner:
         """Multiply the gradients by `factor`."""
         self.gradient_view.scale(factor)
 
-    def clip_gradients(self) -> None:
-        """Clip the whole gradient by its norm and then by value, with the formulas of torch."""
+    def prepare_gradients(self) -> None:
+        """Unscale the gradients, measure their norm if that is enabled, and clip by norm and by value as torch does."""
+        if self.scaler:
+            self.scaler.unscale_(self.optimizer)
+        self.grad_norm = None
+        if not (self.clip_norm or self.clip_value or self.measures_norm):
+            return
         with self.gradient_view.reduced() as (values, norm):
             if self.clip_norm or self.measures_norm:
                 self.grad_norm = length = norm()
@@ -133,17 +138,6 @@ class Learner:
                 _scale_down(values, self.clip_norm / (length + 1e-6))
             if self.clip_value:
                 _clamp(values, self.clip_value)
-
-    def prepare_gradients(self) -> None:
-        """Unscale and clip the gradients, and measure their norm if that is enabled."""
-        if self.scaler:
-            self.scaler.unscale_(self.optimizer)
-        self.grad_norm = None
-        if self.clip_norm or self.clip_value:
-            self.clip_gradients()
-        elif self.measures_norm:
-            with self.gradient_view.reduced() as (_, norm):
-                self.grad_norm = norm()
 
     def update(self, loss: float, *, rate: float = 1.0) -> bool:
         """Take an optimiser step with the accumulated gradients. Return False if an overflow made the scaler skip it.
