@@ -19,6 +19,11 @@ def parameters_of(part: Any) -> list[Tensor]:
     return [each for group in getattr(part, "param_groups", ()) for each in group["params"]]
 
 
+def numbers_in(groups: list[dict[str, Any]]) -> list[Any]:
+    """Return the numbers by which the groups of a state dict list their parameters."""
+    return [number for group in groups for number in group["params"]]
+
+
 def load_state(part: Any, saved: dict[str, Any], *, own_kernels: bool = True) -> None:
     """Call `part.load_state_dict(saved)`. An optimiser's state keeps the dtypes and values that it was saved with.
 
@@ -36,8 +41,7 @@ def load_state(part: Any, saved: dict[str, Any], *, own_kernels: bool = True) ->
         parameters and isinstance(getattr(part, "state", None), dict) and {"state", "param_groups"} <= saved.keys()
     ):
         return  # also for a sharded state, which keeps its dtypes itself
-    numbers = (number for group in saved["param_groups"] for number in group["params"])
-    for number, parameter in zip(numbers, parameters, strict=False):
+    for number, parameter in zip(numbers_in(saved["param_groups"]), parameters, strict=False):
         if parameter in part.state and number not in saved.get(MASTER_WEIGHTS, ()):  # else float32 suited the master
             part.state[parameter] = _uncast(part.state[parameter], saved["state"].get(number))
 

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from hpcdl.arrays.device import HOST, Device, device_of
+from hpcdl.torch.nested import mapped
 
 
 def seed_all(seed: int) -> None:
@@ -55,7 +56,7 @@ def random_states(model: nn.Module) -> dict[str, Any]:
     """Return this rank's states, with those of the model's GPUs, and of the current GPU if CUDA is in use."""
     states: dict[str, Any] = {
         "torch": torch.get_rng_state(),
-        "numpy": _with_tensors(np.random.get_state(legacy=False)),
+        "numpy": mapped(np.random.get_state(legacy=False), _as_tensor),
         "python": random.getstate(),
     }
     if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
@@ -65,24 +66,20 @@ def random_states(model: nn.Module) -> dict[str, Any]:
     return states
 
 
-def _with_tensors(state: Any) -> Any:
-    """Return NumPy's state with tensors for its arrays, which torch would not load without running code."""
-    if isinstance(state, dict):
-        return {key: _with_tensors(each) for key, each in state.items()}
-    return torch.tensor(state, device=HOST.name) if isinstance(state, np.ndarray) else state
+def _as_tensor(value: Any) -> Any:
+    """Return an array of NumPy's state as a tensor: torch would not load the array without running code."""
+    return torch.tensor(value, device=HOST.name) if isinstance(value, np.ndarray) else value
 
 
-def _with_lists(state: Any) -> Any:
-    """Return that state with lists for its tensors: NumPy reads them one element at a time, which is slow."""
-    if isinstance(state, dict):
-        return {key: _with_lists(each) for key, each in state.items()}
-    return state.tolist() if isinstance(state, torch.Tensor) else state
+def _as_list(value: Any) -> Any:
+    """Return such a tensor as a list: NumPy reads a tensor one element at a time, which is slow."""
+    return value.tolist() if isinstance(value, torch.Tensor) else value
 
 
 def restore_random(states: dict[str, Any], model: nn.Module) -> None:
     """Set the generators to those states. A GPU for which there is none keeps its own."""
     torch.set_rng_state(states["torch"])
-    np.random.set_state(_with_lists(states["numpy"]))
+    np.random.set_state(mapped(states["numpy"], _as_list))
     random.setstate(states["python"])
     if "cuda" in states and torch.cuda.is_available():
         torch.cuda.set_rng_state(states["cuda"])

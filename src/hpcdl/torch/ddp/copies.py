@@ -17,6 +17,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.utils.logs import warn
 
 INNER = "module."
@@ -184,6 +185,6 @@ def _set_state(optimizer: Any, recipe: Recipe, state: Any) -> None:
 
 
 def _follow(optimizer: Any, recipe: Recipe) -> None:
-    parameters = [each for group in optimizer.param_groups for each in group["params"]]
-    named_parameters = [(name, each) for name, each in zip(recipe.names, parameters, strict=False) if name is not None]
+    pairs = zip(recipe.names, parameters_of(optimizer), strict=False)
+    named_parameters = [(name, each) for name, each in pairs if name is not None]
     recipe.kind(optimizer, named_parameters, recipe.place, **recipe.options).attach()

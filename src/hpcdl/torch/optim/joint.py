@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
-from hpcdl.torch.optimizer_state import load_state, parameters_of
+from hpcdl.torch.optimizer_state import load_state, numbers_in, parameters_of
 
 MEMBER = "optimizer"
 """The entry of a parameter group that holds the number of its optimiser."""
@@ -73,7 +73,7 @@ class JointOptimizer(Optimizer):
             groups = _groups_of(number, whole["param_groups"])
             extras = {"whole": saved}
             if _has_layout(saved, groups):  # by parameter, so that it can be sharded
-                ours = dict(zip(_numbers(saved["param_groups"]), _numbers(groups), strict=True))
+                ours = dict(zip(numbers_in(saved["param_groups"]), numbers_in(groups), strict=True))
                 for key in ours.values():
                     whole["state"].pop(key, None)
                 whole["state"] |= {ours[key]: each for key, each in saved["state"].items() if key in ours}
@@ -99,7 +99,7 @@ class JointOptimizer(Optimizer):
         for number, extras in state_dict.get(EXTRAS, {}).items():
             if "rest" in extras:
                 its = _groups_of(number, state_dict["param_groups"])
-                local = {key: at for at, key in enumerate(_numbers(its))}
+                local = {key: at for at, key in enumerate(numbers_in(its))}
                 states = {local[key]: each for key, each in state_dict["state"].items() if key in local}
                 saved = extras["rest"] | {"state": extras["rest"]["state"] | states}
                 saved["param_groups"] = [each | {"params": [local[key] for key in each["params"]]} for each in its]
@@ -158,10 +158,6 @@ def _saves_itself(member: Optimizer) -> bool:
 
 def _groups_of(number: int, groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [group for group in groups if group.get(MEMBER, 0) == number]
-
-
-def _numbers(groups: list[dict[str, Any]]) -> list[Any]:
-    return [each for group in groups for each in group["params"]]
 
 
 def _has_layout(saved: Any, groups: list[dict[str, Any]]) -> bool:

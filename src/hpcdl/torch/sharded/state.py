@@ -19,7 +19,7 @@ from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.checkpoint.lazy import SavedTensor, Shard, mapped, read_into
 from hpcdl.torch.nested import downloaded, uploaded
 from hpcdl.torch.objects import allgather_object
-from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, load_state, parameters_of
+from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, load_state, numbers_in, parameters_of
 from hpcdl.torch.sharded import wrapped
 from hpcdl.torch.sharded.agreement import checksum_of_state
 from hpcdl.torch.sharded.block import Entry
@@ -156,7 +156,7 @@ class State:
     def check(self, saved: dict[str, Any]) -> None:
         """Raise ValueError if the saved state does not fit the optimiser's groups and parameters."""
         saved_sizes = [len(group["params"]) for group in saved["param_groups"]]
-        sizes = [len(group["params"]) for group in self._groups()]
+        sizes = [len(group["params"]) for group in self._optimizer.param_groups]
         if saved_sizes != sizes:
             raise ValueError(f"the state has groups of {saved_sizes} parameters, the optimiser has groups of {sizes}")
         if saved.get(MASTER_WEIGHTS) and self._shards.is_replicated and self._shards.wants_masters:
@@ -165,7 +165,7 @@ class State:
                 "independent=True to ShardedOptimizer (hpcdl train: --independent on), or master_weights=False to "
                 "drop them"
             )
-        for index, entry in zip(_parameter_ids(saved), self._entries(), strict=True):
+        for index, entry in zip(numbers_in(saved["param_groups"]), self._entries(), strict=True):
             self.check_entry(entry, saved["state"].get(index, {}))
             _check_shape("master weight", saved.get(MASTER_WEIGHTS, {}).get(index), entry)
 
@@ -188,7 +188,7 @@ class State:
         self._pending_copies.clear()
         release_freed_memory()
         states: list[dict[str, Any] | None] = []
-        for index, entry in zip(_parameter_ids(saved), self._entries(), strict=True):
+        for index, entry in zip(numbers_in(saved["param_groups"]), self._entries(), strict=True):
             state = saved["state"].get(index)
             pieces = self._shards.pieces.get(entry, [])
             if state is None:
@@ -280,9 +280,6 @@ class State:
 
     # ---- the tensors that the optimiser sees -----------------------------------------------------------------------
 
-    def _groups(self) -> list[dict[str, Any]]:
-        return self._optimizer.param_groups
-
     def _entries(self) -> list[Entry]:
         return [self._parameters.entries[parameter] for parameter in parameters_of(self._optimizer)]
 
@@ -296,12 +293,8 @@ class State:
         entries = self._parameters.entries
         return [
             [key for parameter in group["params"] for key in self._state_keys(entries[parameter])]
-            for group in self._groups()
+            for group in self._optimizer.param_groups
         ]
-
-
-def _parameter_ids(saved: dict[str, Any]) -> list[int]:
-    return [number for group in saved["param_groups"] for number in group["params"]]
 
 
 def _start_in_parameter(piece: Piece) -> int:
