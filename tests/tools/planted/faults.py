@@ -584,7 +584,7 @@ FAULTS = [Fault(*row) for row in [
      "pass"),
     ("an interrupted step leaves its calls in the queue",
      "torch/sharded/coordinator.py", "torch/sharded/test_sharded_overlap",
-     "self.parameters.overlap.abandon_step()",
+     "self.parameters.overlap.queue.close()",
      "pass"),
     ("a replayed gradient is taken for the last step's mean",
      "torch/sharded/coordinator.py", "torch/sharded/test_replayed_graphs",

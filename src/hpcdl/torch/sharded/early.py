@@ -32,7 +32,7 @@ class EarlyReduction:
         """Whether backward passes are known not to be the last."""
         self.order: list[Block] = []
         """All blocks, in the order in which backward completes them on rank 0."""
-        self._queue = queue
+        self.queue = queue
         self._wire = wire
         self._is_ordered = False
         self._schedule: list[Block] = []
@@ -84,11 +84,7 @@ class EarlyReduction:
             device.order(stream, device.current_stream())
         self._started_versions[block] = version(block.gradients)
         self._changed.discard(block)
-        self._last_ticket = self._queue.add(block.reduce_overlapped(), block.gradients)
-
-    def poll(self) -> None:
-        """Let the reductions advance."""
-        self._queue.poll()
+        self._last_ticket = self.queue.add(block.reduce_overlapped(), block.gradients)
 
     def flags(self, block: Block) -> int:
         """Return the block's flags on this rank."""
@@ -136,4 +132,4 @@ class EarlyReduction:
             if flags[block] & (STARTED | CHANGED) != STARTED:
                 self.start(block)
         if self._last_ticket:
-            self._queue.wait(self._last_ticket)
+            self.queue.wait(self._last_ticket)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, optim
 from torch.optim import Optimizer
 
-from hpcdl.torch.private import count_steps, fused_adam_kernel
+from hpcdl.torch.private import fused_adam_kernel
 from hpcdl.torch.sharded.wrapped import class_of
 
 
@@ -56,7 +56,7 @@ def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list
             steps.append(state["step"])
         calls.append([partial(kernels[group], *lists) for group, lists in arguments.items()])
     if steps:
-        count_steps(steps)
+        torch._foreach_add_(steps, 1)  # in a single call, as torch's optimisers do
     return calls
 
 

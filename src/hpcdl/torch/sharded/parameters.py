@@ -286,7 +286,8 @@ class Parameters:
             assert entry.block
             entry.block.store(entry)
         for block in self.blocks:
-            block.discard_writes()
+            if block.memory:
+                block.memory.discard_writes()
         hpcdl.barrier(self.comm)
 
 
