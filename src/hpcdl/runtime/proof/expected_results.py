@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from hpcdl.arrays.vector import widens
-from hpcdl.collectives import Algorithm, RankSchedule, Round, Schedule, Span, overlap, play
+from hpcdl.collectives import Algorithm, Schedule, Span, overlap
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.order import reordered
 from hpcdl.collectives.radix import RADIX, RadixSchedule
+from hpcdl.collectives.verifier import piece_edges, play_programs
 from hpcdl.runtime.compile.compiler import Code
 from hpcdl.runtime.compile.signature import Signature
 from hpcdl.runtime.proof.symbols import Algebra, Expression, members
@@ -103,46 +103,10 @@ def _expected_sums(code: Code, algebra: Algebra) -> list[list[tuple[Span, Expres
         total = algebra.add(left, right)
         return algebra.in_order(members(total.ranks)) if total.ranks in in_memory else total
 
-    spans, reduced = _by_intervals(schedule)
-    played = play(reduced, {rank: [algebra.input(rank)] * len(spans) for rank in range(size)}, add)
+    # One value for each piece between the ends of messages is enough, however long the vector is.
+    programs = {rank: schedule.program(rank) for rank in range(size)}
+    edges = piece_edges(schedule, programs, Span(0, code.n))
+    spans = [Span(lo, hi) for lo, hi in pairwise(edges)]
+    inputs = {rank: [algebra.input(rank)] * len(spans) for rank in range(size)}
+    played = play_programs(schedule, programs, edges, inputs, add)
     return [[*zip(spans, played[rank], strict=True)] for rank in range(size)]
-
-
-@dataclass(frozen=True)
-class _StoredSchedule(Schedule):
-    """A schedule whose ranks' rounds are given."""
-
-    parts: Sequence[RankSchedule] = ()
-
-    def program(self, rank: int) -> RankSchedule:
-        return self.parts[rank]
-
-
-class _StoredOrderedSchedule(_StoredSchedule):
-    """A stored schedule whose rounds add their terms in rank order."""
-
-    ordered = True
-
-
-def _by_intervals(schedule: Schedule) -> tuple[list[Span], Schedule]:
-    """Split the vector at every message boundary, so that a simulation needs one value per interval, not per element.
-
-    Return the intervals, and an equivalent schedule of messages in which each interval is a single element.
-    """
-    parts = [schedule.program(rank) for rank in schedule.group]
-    spans = [step.span for part in parts for steps in (*part.reducing, *part.handing) for step in steps]
-    edges = sorted({0, schedule.n, *(edge for span in spans if span.size for edge in span)})
-    numbers = {edge: number for number, edge in enumerate(edges)}
-
-    def renumbered(rounds: list[Round]) -> Iterator[Round]:
-        """Yield the rounds without empty messages, and with ranges counted in intervals instead of elements."""
-        for steps in rounds:
-            nonempty_steps = (step for step in steps if step.span.size)
-            yield tuple(
-                type(step)(step.peer, Span(numbers[step.span.lo], numbers[step.span.hi])) for step in nonempty_steps
-            )
-
-    parts = [RankSchedule([*renumbered(part.reducing)], Span(0, 0), [*renumbered(part.handing)]) for part in parts]
-    kind = _StoredOrderedSchedule if schedule.ordered else _StoredSchedule
-    reduced = kind(schedule.collective, schedule.algorithm, schedule.group, len(edges) - 1, schedule.root, parts=parts)
-    return [Span(*pair) for pair in pairwise(edges)], reduced
