@@ -12,8 +12,9 @@ from math import gcd
 
 from hpcdl.collectives.catalogue import FLAT, find
 from hpcdl.collectives.compose import Schedule, schedule
+from hpcdl.collectives.timing.symmetry import even
 
-from .frames import divisible, edges, evenly, in_rounds
+from .frames import edges, evenly, in_rounds
 
 NODES = (2, 4, 8)
 """The ranks on a node that by_node and by_master are shown with; the last node has what is left."""
@@ -67,7 +68,7 @@ def _families(requested: Schedule, max_ranks: int) -> Iterator[Family]:
 def _example_schedule(name: str, size: int, node: int, requested: Schedule) -> Schedule:
     nodes = _filled(size, node)
     root = min(requested.root, size - 1)
-    return schedule(name, size, divisible(size, nodes), nodes=nodes, collective=requested.collective, root=root)
+    return schedule(name, size, even(size, nodes or [1]), nodes=nodes, collective=requested.collective, root=root)
 
 
 def _filled(size: int, node: int) -> list[int] | None:

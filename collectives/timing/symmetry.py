@@ -54,4 +54,5 @@ def even(size: int, sizes: Sequence[int]) -> int:
     """The fewest elements that every algorithm cuts into pieces of one length, on nodes of these sizes."""
     lanes = min(sizes)
     count = len(sizes)
+    # Cuts are into the ranks, into halves among 2**k of them, into lanes, and so again among the nodes within a lane.
     return lcm(size, power_of_two(size), lanes * count, lanes * power_of_two(count))
