@@ -19,6 +19,7 @@ from mpi4py import MPI
 
 from hpcdl.comm.creation import creation_steps, duplicate_by_group, open_mpi_library
 from hpcdl.comm.pending import keep_alive
+from hpcdl.comm.progress import Polled
 from hpcdl.comm.waits import watched
 from hpcdl.errors import HpcdlError
 from hpcdl.utils.logs import warn
@@ -32,40 +33,21 @@ def duplicate(comm: MPI.Intracomm, *, blocking: bool) -> DuplicationSteps:
     MPI's ranks agree on a new communicator, so if none is left, all raise HpcdlError.
     """
     with _translate_errors():
-        return _with_translated_errors(_start_duplication(comm, blocking=blocking))
+        vendor, version = MPI.get_vendor()
+        if vendor != "Open MPI":
+            return _idup_steps(*comm.Idup())
+        if open_mpi_library() is None:
+            if not blocking and comm.size > 1:
+                _warn_of_blocking(version)
+            return _finished_steps(watched(comm).Dup())
+        all_block = np.array([blocking], np.int32)
+        request = keep_alive(comm.Iallreduce(MPI.IN_PLACE, all_block, MPI.MIN), all_block)
+        return _open_mpi_steps(comm, all_block, request)
 
 
-def _start_duplication(comm: MPI.Intracomm, *, blocking: bool) -> DuplicationSteps:
-    vendor, version = MPI.get_vendor()
-    if vendor != "Open MPI":
-        return _idup_steps(*comm.Idup())
-    if open_mpi_library() is None:
-        if not blocking and comm.size > 1:
-            _warn_of_blocking(version)
-        return _finished_steps(watched(comm).Dup())
-    all_block = np.array([blocking], np.int32)
-    return _open_mpi_steps(comm, all_block, keep_alive(comm.Iallreduce(MPI.IN_PLACE, all_block, MPI.MIN), all_block))
-
-
-def _with_translated_errors(steps: DuplicationSteps) -> DuplicationSteps:
-    """Run the steps, and test their requests, inside `_translate_errors`."""
-    with _translate_errors():
-        try:
-            while True:
-                yield _TranslatingRequest(next(steps))
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]
-
-
-class _TranslatingRequest:
-    """A request that is tested inside `_translate_errors`."""
-
-    def __init__(self, request: Any) -> None:
-        self._request = request
-
-    def Test(self) -> bool:
-        with _translate_errors():
-            return bool(self._request.Test())
+def _translating(request: MPI.Request) -> Polled:
+    """Return the request with its tests inside `_translate_errors`."""
+    return Polled(_translate_errors()(request.Test))
 
 
 @contextmanager
@@ -97,13 +79,14 @@ def _finished_steps(new_comm: MPI.Intracomm) -> DuplicationSteps:
 
 
 def _idup_steps(new_comm: MPI.Intracomm, request: MPI.Request) -> DuplicationSteps:
-    yield request
+    yield _translating(request)
     return new_comm
 
 
 def _open_mpi_steps(comm: MPI.Intracomm, all_block: Any, request: MPI.Request) -> DuplicationSteps:
     """Wait for the all-reduce of `all_block`, then duplicate by Idup if all ranks block, else on a thread."""
-    yield request
-    if all_block[0]:
-        return (yield from _idup_steps(*comm.Idup()))
-    return (yield from creation_steps(partial(duplicate_by_group, comm), lambda: None))
+    yield _translating(request)
+    with _translate_errors():
+        if all_block[0]:
+            return (yield from _idup_steps(*comm.Idup()))
+        return (yield from creation_steps(partial(duplicate_by_group, comm), lambda: None))
