@@ -36,7 +36,6 @@ from hpcdl.comm.object_reductions import before_first_reduction
 from hpcdl.comm.peer_info import introduce, local_peer_info
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.plan_cache import PlanCache
-from hpcdl.comm.position import Position
 from hpcdl.comm.progress import DeferredAction, engine, in_flight, poll_until, stop_before_finalize, wait
 from hpcdl.comm.queues import Queues
 from hpcdl.comm.setup import Opening
@@ -142,27 +141,10 @@ class Channel(watch.ChannelCounts):
         """Duplicate the communicator, exchange the ranks' peer information, and create the queues and the port."""
         self.wire = watched((yield from duplicating))
         allow_alone(self.wire)
-        introduction = yield from introduce(self.wire, peer_info, wants_queues=not self.no_memory)
-        self.members, self.peers, self.nodes, self.table = (
-            introduction.members,
-            introduction.peers,
-            introduction.nodes,
-            introduction.table,
-        )
+        introduction = yield from introduce(self.wire, peer_info, shares_memory=not self.no_memory)
+        self.members, self.peers, self.position = introduction.members, introduction.peers, introduction.position
         self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
-        self.node = next(ranks for ranks in self.nodes if self.rank in ranks)
-        shares_memory = not self.no_memory
-        native = all(introduction.has_kernel[rank] for rank in self.node)
-        self.position = Position(
-            self.rank,
-            self.nodes,
-            shares_memory,
-            shares_memory,
-            native,
-            introduction.over_tcp,
-            introduction.order,
-            self.table,
-        )
+        self.nodes, self.node, self.table = self.position.nodes, self.position.node, self.position.table
         self.shape, self.slot_bytes = self.position.shape, self.position.slot_bytes
         if self.size == 1:
             self.board = Queue(bytearray(SLOTS), 0, 1, SLOTS, 0)
@@ -177,7 +159,7 @@ class Channel(watch.ChannelCounts):
         self.check_program = Listing(self.check.lines(), checks=self.check.messages).load()
         program = None if self.board else self.check_program
         self.barrier = Prepared(program, About("barrier", self.key), code_of("barrier"))
-        self.all_native = all(introduction.has_kernel)
+        self.all_native = introduction.all_native
         self.coder = Coder(self.wire, native=self.all_native)
         self.port = new_port(self.wire, self.queues or (self.board, self.board), self.spare, self.coder, self.tags)
         _channels.add(self)
