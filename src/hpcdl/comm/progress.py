@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import wraps
 from itertools import count
 from types import ModuleType
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 from mpi4py import MPI
 
@@ -49,18 +49,12 @@ WINDOW = 16
 """Calls mostly wait for older ones, so driving thousands of them at each turn would take quadratic time."""
 
 
-class Driven(Protocol):
-    """An operation that can be in flight."""
-
-    def drive(self) -> bool:
-        """Advance without blocking, and return whether anything moved. Raise nothing but KeyboardInterrupt."""
-
-    def is_neglected(self, before_ns: int) -> bool:
-        """Return whether this operation began before `before_ns`, and no thread waits for it."""
-
-
 in_flight: dict[Any, object] = {}
-"""The `Driven` operations, the oldest first, each with its channel."""
+"""The operations in flight, the oldest first, each with its channel. An operation has two methods:
+
+- `drive()` advances without blocking, and returns whether anything moved. It raises nothing but KeyboardInterrupt.
+- `is_neglected(before_ns)` returns whether it began before that time, and no thread waits for it.
+"""
 keep_past_exit(in_flight)
 hidden: set[object] = set()
 """The operations that hpcdl has started by itself. The program's signal handlers must not interrupt them."""

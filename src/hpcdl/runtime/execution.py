@@ -63,8 +63,3 @@ class Execution:
             programs.program_of(self._script), self._channel.port, self.buffers, tag, self._channel.waiting
         )
         return steps if self.native is None else self.native.run_after(steps)
-
-    @property
-    def is_program(self) -> bool:
-        """Whether a run is only a kernel program on `buffers`, without a device or MPI's own all-reduce."""
-        return self.device is None and self.native is None

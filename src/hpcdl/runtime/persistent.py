@@ -135,7 +135,7 @@ def _make_plan(
         return _KernelPlan(channel, number, about, arrays, queues, (compiled.routine, buffers, tag))
     if execution.device is not None:
         about.route = execution.device.route
-    if execution.is_program:
+    if execution.device is None and execution.native is None:  # a run is only a program of the kernel
         program = compiled.for_plan(persistent=script.messages <= MAX_PERSISTENT)
         plan: Plan = _KernelPlan(channel, number, about, arrays, queues, (program, execution.buffers, tag))
         plan.requests = [program]

@@ -134,7 +134,7 @@ Kind = Callable[[Channel, str, Arguments], Pieces]
 
 
 def exchange_lengths(channel: Channel, operation: Operation, form: str, kind: Kind, arguments: Arguments) -> Steps:
-    """Validate the arguments by `kind`, and exchange the lengths if a rank lacks them. Return (pieces, counts).
+    """Validate the arguments by `kind`, and exchange the lengths if a rank lacks them. Return the `Pieces`.
 
     If any rank's arguments are invalid, all ranks raise.
     """
@@ -145,13 +145,13 @@ def exchange_lengths(channel: Channel, operation: Operation, form: str, kind: Ki
         raise
     if pieces.needs_exchange:
         yield from steps_of(channel, operation, pieces.bind_length_exchange)
-    return pieces, pieces.agreed_counts()
+    return pieces
 
 
 def steps(channel: Channel, operation: Operation, kind: Kind, arguments: Arguments) -> Steps:
     """Run a blocking collective with unequal lengths: exchange the lengths, move the data, and return the result."""
-    pieces, counts = yield from exchange_lengths(channel, operation, "", kind, arguments)
-    return (yield from _blocking_transfer(operation, pieces, counts))
+    pieces = yield from exchange_lengths(channel, operation, "", kind, arguments)
+    return (yield from transfer(operation, pieces))
 
 
 def resume(operation: Operation, pieces: Pieces, check: Started) -> Steps:
@@ -161,15 +161,11 @@ def resume(operation: Operation, pieces: Pieces, check: Started) -> Steps:
 
 
 def transfer(operation: Operation, pieces: Pieces) -> Steps:
-    """Take the second step of a call on host arrays whose lengths are known, and return the result."""
+    """Take the second step, once the lengths are known, and return the result. If non-blocking, on host arrays only."""
     if pieces.form == "i":
-        return (yield from _nonblocking_transfer(pieces.channel, operation, pieces, pieces.capture))
-    return (yield from _blocking_transfer(operation, pieces, pieces.agreed_counts()))
-
-
-def _blocking_transfer(operation: Operation, pieces: Pieces, counts: Any) -> Steps:
-    """Move the data in a second call, and return the result."""
-    return pieces.user_result((yield from steps_of(pieces.channel, operation, partial(pieces.bind, bind, counts))))
+        return (yield from _nonblocking_transfer(operation, pieces, pieces.capture))
+    bind_transfer = partial(pieces.bind, bind, pieces.agreed_counts())
+    return pieces.user_result((yield from steps_of(pieces.channel, operation, bind_transfer)))
 
 
 def start(channel: Channel, kind: Kind, arguments: Arguments) -> Work:
@@ -186,25 +182,20 @@ def start(channel: Channel, kind: Kind, arguments: Arguments) -> Work:
     if get_arrays is None:
         return start_bound(channel, lambda: pieces.bind(bind_later, pieces.agreed_counts()), pieces)
 
+    def both_steps(operation: Operation) -> Steps:
+        yield from steps_of(channel, operation, pieces.bind_length_exchange, form="i")
+        return (yield from _nonblocking_transfer(operation, pieces, get_arrays))
+
     def start_when_open() -> Work:
         operation = begin(NAMELESS, 0, 0, None)
-        return Work(_nonblocking_steps(channel, operation, pieces, get_arrays), operation, owner=channel)
+        return Work(both_steps(operation), operation, owner=channel)
 
     return when_open(channel, start_when_open)
 
 
-def _nonblocking_steps(
-    channel: Channel, operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]
-) -> Steps:
-    """Exchange the lengths, move the data, and return the result; yield each request to wait for."""
-    yield from steps_of(channel, operation, pieces.bind_length_exchange, form="i")
-    return (yield from _nonblocking_transfer(channel, operation, pieces, get_arrays))
-
-
-def _nonblocking_transfer(
-    channel: Channel, operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]
-) -> Steps:
+def _nonblocking_transfer(operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]) -> Steps:
     """Move the data under the tag of the exchange of lengths. Return the result."""
+    channel = pieces.channel
     counts = pieces.agreed_counts()
     number = operation[NUMBER]
 

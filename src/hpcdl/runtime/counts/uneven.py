@@ -197,17 +197,8 @@ def exchange(
                 raise ValueError(f"{call}: rank {rank} sends {nbytes} bytes, and the output for it has {len(buffer)}")
         if joined is not None:
             return bind(channel, "alltoallv", joined[0], None, "auto", joined[1], 0, counts_in_bytes)
-        signature = (
-            "alltoallv",
-            "uint8",
-            (),
-            None,
-            None,
-            "auto",
-            0,
-            counts_in_bytes._replace(listed=True),
-            "private",
-        )
+        listed_counts = counts_in_bytes._replace(listed=True)
+        signature = "alltoallv", "uint8", (), None, None, "auto", 0, listed_counts, "private"
         return compiled_for(channel, signature), (b"", b"", None, *sent, *received), PRIVATE, None, None
 
     lengths = _LengthExchange(channel, tuple(map(len, sent)))
