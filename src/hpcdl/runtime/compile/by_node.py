@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 
 from hpcdl import collectives
-from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, Nodes, RankSchedule, Span, cut, mirror
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.algorithms.by_node import places_by_node
@@ -16,9 +15,10 @@ from hpcdl.collectives.catalogue import FLAT, with_shares
 from hpcdl.collectives.order import starting_at
 from hpcdl.collectives.schedule import Rounds, block, drain
 from hpcdl.runtime.compile import messages
+from hpcdl.runtime.compile.by_owner import node_sum_region
 from hpcdl.runtime.compile.in_memory import NodeWriter
 from hpcdl.runtime.compile.pacing import Pacing
-from hpcdl.runtime.compile.script import Region, Script, Vectors
+from hpcdl.runtime.compile.script import Script, Vectors
 from hpcdl.runtime.compile.signature import Signature
 
 
@@ -49,7 +49,7 @@ def write(
     my_lane, in_place = lanes[node.me], call.kind == "shared"
     if call.op is not None:
         source = vectors.source
-        node_sum = _node_sum_region(script, vectors, my_lane)
+        node_sum = node_sum_region(script, vectors, [my_lane])
         vectors = vectors._replace(source=node_sum, summed=True)
         script.in_node(
             node.in_place(my_lane, node_sum, copy=False) if in_place else node.reduce_scatter(lanes, source, node_sum)
@@ -83,7 +83,7 @@ def write_streamed(
     uses_all_lanes = algorithm.all_lanes
     intra_node = replace(FLAT["stream"], gather=partial(direct, owners=lanes)) if uses_all_lanes else FLAT["tree"]
     rounds, my_lane = drain(intra_node.reduce_scatter(ranks, ranks.index(rank), full_span))
-    node_sum = _node_sum_region(script, vectors, my_lane)
+    node_sum = node_sum_region(script, vectors, [my_lane])
     pacing_in_node = pacing._replace(mirrored=False, ballot=None)
     node_vectors = vectors._replace(target=node_sum, target_span=my_lane)
     messages.write(script, RankSchedule(rounds, my_lane, []), intra_node, node_vectors, rank, size, 1, pacing_in_node)
@@ -109,14 +109,6 @@ def lane_of(algorithm: Algorithm, nodes: Nodes, rank: int, n: int) -> tuple[list
 def _lane_count(algorithm: Algorithm, nodes: Nodes) -> int:
     """Return how many ranks of each node communicate between the nodes."""
     return min(map(len, nodes)) if algorithm.all_lanes else 1
-
-
-def _node_sum_region(script: Script, vectors: Vectors, lane: Span) -> Region:
-    """Return where to keep the node's sum of a lane: in the result if that has the room and type, else in scratch."""
-    wide = widens(script.dtype, script.op)
-    if wide or vectors.target_span.size != vectors.n:
-        return script.reserve(lane.size, first=lane.lo, wide=wide)
-    return vectors.target
 
 
 def _inter_node_stage(

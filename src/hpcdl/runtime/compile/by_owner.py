@@ -45,7 +45,7 @@ def write(
         for spans in passes:
             script.in_node(node.allgather(spans, vectors.target, vectors.target))
         return
-    node_sums = _node_sum_region(script, vectors, node_lanes[rank])
+    node_sums = node_sum_region(script, vectors, node_lanes[rank])
     if node is not None:
         for spans in passes:
             script.in_node(node.reduce_scatter(spans, vectors.source, node_sums))
@@ -80,7 +80,7 @@ def _stream_in_node(
     script.scratch_bytes = end
 
 
-def _node_sum_region(script: Script, vectors: Vectors, lane: Sequence[Span]) -> Region:
+def node_sum_region(script: Script, vectors: Vectors, lane: Sequence[Span]) -> Region:
     """Return where to keep the node's sums of a lane: in the result if that has the room and type, else in scratch."""
     wide = widens(script.dtype, script.op)
     if not wide and vectors.target_span.size == vectors.n:

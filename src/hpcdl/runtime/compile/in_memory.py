@@ -112,11 +112,7 @@ class NodeWriter:
         copy_mode = self._copy_mode(longest)
         direct = None
         local = [Move(target.operand(lo), (local_input,), hi - lo, 1, copy_mode)] if source != target else []
-        moves: list[Instruction] = [
-            Move((~self.me, 0, NOT_WIDENED), (local_input,), hi - lo, 1, copy_mode),
-            BARRIER,
-            *local,
-        ]
+        moves: list[Instruction] = [Move(self._slot, (local_input,), hi - lo, 1, copy_mode), BARRIER, *local]
         for rank in self._peers():
             if lengths[rank]:
                 moves.append(
@@ -194,7 +190,7 @@ class NodeWriter:
     def _split_reduction(self, n: int, source: Region, target: Region | None, divisor: int) -> NodeRoutine:
         """Return a reduction in which each rank adds up one share in its slot, and those with a `target` copy all."""
         spans = cut(Span(0, n), self.size)
-        moves = [*self._reduce_scatter_moves(spans, source, (~self.me, 0, NOT_WIDENED), divisor), BARRIER]
+        moves = [*self._reduce_scatter_moves(spans, source, self._slot, divisor), BARRIER]
         if target is not None:
             for rank in (self.me, *self._peers()):
                 moves.append(Move(target.operand(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), spans[rank].size))

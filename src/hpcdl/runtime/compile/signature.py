@@ -132,9 +132,7 @@ class Signature(NamedTuple):
         elif self.collective in ("gatherv", "scatterv"):
             counts = scaled(counts)
         shape, out = (None if dims is None else (*(dims or (1,)), itemsize) for dims in (self.shape, self.out))
-        return Signature(
-            self.collective, "uint8", shape or (), out, self.op, self.algorithm, self.root, counts, self.kind
-        )
+        return self._replace(dtype="uint8", shape=shape or (), out=out, counts=counts)
 
     def as_allgather(self) -> Signature:
         """Return an allgatherv as the all-gather of a flat vector with uneven blocks."""
@@ -183,16 +181,12 @@ class Signature(NamedTuple):
         if self.out is None:
             return
         out_size = prod(self.out)
+        x, out = ("x", x_size), ("out", out_size)
+        (part_name, part), (total_name, total) = (x, out) if collective in ("allgather", "gather") else (out, x)
         if collective in ("allgather", "reduce_scatter"):
-            part_name, part, total_name, total = (
-                ("x", x_size, "out", out_size) if collective == "allgather" else ("out", out_size, "x", x_size)
-            )
             if part != (length := self.share(total, rank, size).size):
                 raise ValueError(f"{part_name} has {part} elements; this rank's share of {total_name} has {length}")
         elif collective in ("gather", "scatter"):
-            part_name, part, total_name, total = (
-                ("x", x_size, "out", out_size) if collective == "gather" else ("out", out_size, "x", x_size)
-            )
             if total != size * part:
                 raise ValueError(
                     f"{total_name} must have {size} ranks times the {part} elements of {part_name}, got {total}"
