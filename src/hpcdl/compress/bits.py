@@ -14,8 +14,7 @@ def packed_bytes(n: int, bits: int) -> int:
 
 
 def pack(values: Tensor, bits: int) -> Tensor:
-    """Pack the last dimension of booleans, or of uint8 values below 2**bits, into bytes."""
-    _check_width(bits)
+    """Pack the last dimension of booleans, or of uint8 values below 2**bits, into bytes; `bits` is in `WIDTHS`."""
     values = values.view(torch.uint8) if values.dtype is torch.bool else values
     if bits == 8:
         return values.clone()
@@ -33,7 +32,6 @@ def pack(values: Tensor, bits: int) -> Tensor:
 
 def unpack(packed: Tensor, n: int, bits: int) -> Tensor:
     """Invert `pack`: return the first `n` values of each row, as uint8."""
-    _check_width(bits)
     if bits == 8:
         return packed[..., :n].clone()
     per_byte = 8 // bits
@@ -43,8 +41,3 @@ def unpack(packed: Tensor, n: int, bits: int) -> Tensor:
         torch.bitwise_right_shift(packed[..., :nbytes], plane * bits, out=planes[..., plane, :])
     planes &= 2**bits - 1
     return planes.view(*packed.shape[:-1], per_byte * nbytes)[..., :n]
-
-
-def _check_width(bits: int) -> None:
-    if bits not in WIDTHS:
-        raise ValueError(f"bits must be 1, 2, 4 or 8, got {bits!r}")
