@@ -14,7 +14,6 @@ from hpcdl.compress.bits import pack, packed_bytes, unpack
 from hpcdl.compress.codecs import Levels, Noise
 from hpcdl.compress.method import Draw as Draw
 from hpcdl.compress.method import Encoding as Encoding
-from hpcdl.compress.method import Method
 from hpcdl.compress.packed import Codec
 from hpcdl.compress.selection import random_indices, select_largest, selected_count
 
@@ -280,17 +279,3 @@ class Shrunk:
         """Add the payload times the factor."""
         factor, rest = _split_scale(payload)
         self.unbiased.add(rest[: self.unbiased.nbytes(total.shape)], total, weight * factor, draw)
-
-
-def encoding_of(method: Method, density: float, dtype: torch.dtype | None) -> Encoding:
-    """Return a method's encoding of matrices at this density, with values of this dtype if one is given.
-
-    Raise ValueError if it has none.
-    """
-    encoding: Encoding = method.encoding() if hasattr(method, "encoding") else method.update_encoding(density, dtype)
-    return encoding
-
-
-def is_elementwise(encoding: Encoding) -> bool:
-    """Return whether it keeps every element, so that the sum of many tensors is encoded as well as one of them."""
-    return isinstance(encoding, Values | Blocks | Shrunk)

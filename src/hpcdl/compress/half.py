@@ -44,7 +44,9 @@ class Half(Method):
         parts = [
             part.view(piece.values.shape) for part, piece in zip(torch.split(vector, lengths), pieces, strict=True)
         ]
-        scales = self._float16_scales(pieces, wire) if self.dtype is torch.float16 else None
+        scales = None
+        if self.dtype is torch.float16:
+            scales = wire.float16_scales(torch.stack([piece.values.abs().amax().float() for piece in pieces]))
         for index, (piece, part) in enumerate(zip(pieces, parts, strict=True)):
             part.copy_(piece.values if scales is None else piece.values * scales[index])
         wire.sum(vector)
@@ -52,11 +54,6 @@ class Half(Method):
             piece.values.copy_(part)
             if scales is not None:
                 piece.values.div_(scales[index])
-
-    @staticmethod
-    def _float16_scales(pieces: Sequence[Piece], wire: Wire) -> Tensor:
-        """Return for each piece a power of two, the same on all ranks, that keeps its sum within float16's range."""
-        return wire.float16_scales(torch.stack([piece.values.abs().amax().float() for piece in pieces]))
 
 
 def fp16() -> Half:

@@ -110,12 +110,6 @@ class Sparsifier(Method):
         """Return the error-feedback residuals: the values that have not been sent yet."""
         return iter(self.unsent.kept.values())
 
-    def _flush_residual(self, piece: Piece) -> None:
-        """Move a piece's whole residual into its values, before it is sent uncompressed."""
-        residual = self.unsent.kept.pop(piece.key, None)
-        if residual is not None:
-            piece.values.add_(residual.to(piece.values.device))
-
 
 class Chooser(Sparsifier):
     """The base class of methods in which each rank independently selects its largest elements."""
@@ -141,7 +135,8 @@ class Chooser(Sparsifier):
         dense_pieces = [piece for piece in pieces if piece.key not in sparse_keys]
         for piece in dense_pieces:
             piece.values.copy_(self.step(piece))
-            self._flush_residual(piece)
+            if piece.key in self.unsent.kept:  # the whole residual is sent with it
+                piece.values.add_(self.unsent.kept.pop(piece.key).to(piece.values.device))
         sum_uncompressed(dense_pieces, wire)
         if sparse_pieces:
             residuals = [self.unsent.of(piece).add_(self.step(piece)).view(-1) for piece in sparse_pieces]
