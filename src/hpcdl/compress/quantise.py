@@ -44,6 +44,21 @@ class _Packed(Method):
         return chain.from_iterable(memory.kept.values() for _, memory in self.memories())
 
 
+class _Stochastic(Method):
+    """The base class of methods that round at random."""
+
+    _noise: Noise
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state, including that of its random number generator."""
+        return {**super().state_dict(), "noise": self._noise.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a `state_dict()`, and continue its random stream."""
+        super().load_state_dict(state)
+        self._noise.load_state_dict(state["noise"])
+
+
 class OneBit(_Packed):
     """Sends each element's sign, and two means for each column: of the negative elements and of the others.
 
@@ -65,7 +80,7 @@ class OneBit(_Packed):
         return Blocks(self.sum.codec, 1, 2)
 
 
-class QSGD(_Packed):
+class QSGD(_Packed, _Stochastic):
     """Quantises each element to a few levels of its bucket's 2-norm, with unbiased stochastic rounding.
 
     The owner of a part of the sum rounds it in the same way before distributing it. There is no error feedback. Biases
@@ -90,21 +105,12 @@ class QSGD(_Packed):
             self._noise.begin(wire.rank, pieces[0].values.device)
         super().reduce(pieces, wire)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return this rank's state, including that of its random number generator."""
-        return {**super().state_dict(), "noise": self._noise.state_dict()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a `state_dict()`, and continue its random stream."""
-        super().load_state_dict(state)
-        self._noise.load_state_dict(state["noise"])
-
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
         """Return the encoding of an update as stochastic levels, scaled down so that error feedback is stable."""
         return Shrunk(RandomLevels(self.bits, self.sum.codec.block))
 
 
-class TernGrad(Method):
+class TernGrad(_Stochastic):
     """Sends -1, 0 or 1 for each element, by unbiased stochastic rounding; ranks share one scale per parameter.
 
     The scale is the largest magnitude on any rank. The sum is taken in 8-bit integers, which allows at most 127 ranks.
@@ -159,15 +165,6 @@ class TernGrad(Method):
         largest = x.abs().amax()
         limit = self.clip * largest * (x / torch.where(largest > 0, largest, 1)).square().mean().sqrt()
         return x.clamp(-limit, limit)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return this rank's state, including that of its random number generator."""
-        return {**super().state_dict(), "noise": self._noise.state_dict()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a `state_dict()`, and continue its random stream."""
-        super().load_state_dict(state)
-        self._noise.load_state_dict(state["noise"])
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
         """Return the encoding of an update as ternary values, scaled down so that error feedback is stable."""
