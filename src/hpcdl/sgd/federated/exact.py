@@ -65,6 +65,7 @@ class ExactFederatedAveraging(FederatedAveraging):
         if len(clients) > MOST_TERMS:
             raise ValueError(f"exact sums have room for {MOST_TERMS} clients, got {len(clients)}")
         self.audit, self._group, self.rank = audit, among, among.rank if among else self.rank
+        self._shares_errors = not among
         self.outcomes: dict[int, tuple[float, ...]] = {}
         """The result of `train` for each client of the last round, on all ranks."""
 
@@ -120,10 +121,7 @@ class ExactFederatedAveraging(FederatedAveraging):
 
     def _shared_errors(self) -> AbstractContextManager[None]:
         """Return a context that raises a client's error on all ranks, unless the group is fault-tolerant."""
-        return nullcontext() if self._group else raise_on_all_ranks(self._wire, HpcdlError)
-
-    def _error_context(self, work: Work, client: int) -> AbstractContextManager[None]:
-        return nullcontext() if self._group else super()._error_context(work, client)
+        return raise_on_all_ranks(self._wire, HpcdlError) if self._shares_errors else nullcontext()
 
     @contextmanager
     def _lend_model(self, work: Work, client: int) -> Iterator[None]:

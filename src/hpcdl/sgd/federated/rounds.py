@@ -137,6 +137,8 @@ class FederatedAveraging:
         """The seconds that this rank has spent summing the changes, including waits for other ranks."""
         self._done_at = 0.0
         """When this rank finished training its last client."""
+        self._shares_errors = True
+        """Whether a client's exception is raised on all ranks."""
         self.around: Callable[[list[int]], AbstractContextManager[object]] = nullcontext
         """Takes this rank's clients, and returns a context manager for their training. All ranks enter it together."""
         require_same_parts(comm_channel.wire, whole_tensors_of(model).items())
@@ -247,7 +249,7 @@ class FederatedAveraging:
                             # A sum of changes has less rounding error than one of parameters, and is 0 if none report.
                             change.add_(change_of(tensors[name], initial[name]), alpha=weight / max(1, total_samples))
             self._done_at = time.perf_counter()
-        self._sum_over_ranks(uncompressed, sums)
+        grouped_allreduce([*uncompressed.values(), sums], self._comm, algorithm=self.algorithm)
         loss_sum, weight, *weights = sums.tolist()
         if uploads:
             uploads.add({name: changes[name] for name in work.compressed_names}, weights, self.algorithm)
@@ -255,23 +257,21 @@ class FederatedAveraging:
 
     @contextmanager
     def _lend_model(self, work: Work, client: int) -> Iterator[None]:
-        """Lend the model to a client, and restore it afterwards."""
+        """Lend the model to a client, and restore it afterwards. An error for all ranks names the client."""
         try:
-            with self._error_context(work, client):
-                yield
+            yield
+        except Exception as error:
+            if not self._shares_errors:
+                raise
+            raise HpcdlError(
+                f"round {work.number} has failed, and the model is unchanged: client {client} of "
+                f"{work.client_sizes[client]} samples: {type(error).__name__}: {error}"
+            ) from error
         finally:
             tensors = tensors_of(self.model)  # a module may have replaced a buffer
             with torch.no_grad():
                 for name, values in work.initial.items():
                     tensors[name].copy_(values)
-
-    def _error_context(self, work: Work, client: int) -> AbstractContextManager[None]:
-        """Return a context that names the round and the client in an error."""
-        return _naming_client_in_errors(work, client)
-
-    def _sum_over_ranks(self, changes: dict[str, Tensor], sums: Tensor) -> None:
-        """Sum the weighted changes of each rank's clients, and their losses and weights, over the ranks."""
-        grouped_allreduce([*changes.values(), sums], self._comm, algorithm=self.algorithm)
 
     def _train_client(self, client: int, client_batches: list[Numbers]) -> tuple[float, float]:
         """Train a client on its batches. Return the sum of its samples' losses, and their number."""
@@ -312,18 +312,6 @@ class FederatedAveraging:
         if self.uploads:
             self.uploads.load(state.get("clients", {}))
         self.rounds, self.steps = state["rounds"], state["steps"]
-
-
-@contextmanager
-def _naming_client_in_errors(work: Work, client: int) -> Iterator[None]:
-    """Re-raise any exception as an HpcdlError that names the round and the client."""
-    try:
-        yield
-    except Exception as error:
-        raise HpcdlError(
-            f"round {work.number} has failed, and the model is unchanged: client {client} of "
-            f"{work.client_sizes[client]} samples: {type(error).__name__}: {error}"
-        ) from error
 
 
 def change_of(current: Tensor, initial: Tensor) -> Tensor:
