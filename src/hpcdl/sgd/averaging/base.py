@@ -220,15 +220,10 @@ class CompressedAveraging(Averaging):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict()`. Raise ValueError if it has a newer format or another compression."""
         super().load_state_dict(state)
-        load_compression(self.compression, state.get("compression"))
-
-
-def load_compression(compression: UpdateCompression | None, state: dict[str, Any] | None) -> None:
-    """Load a state if there is one. Raise ValueError if its residuals would be lost."""
-    if state is not None and compression is None:
-        raise ValueError("the state is of a run with compression: pass the same compress and wire_dtype")
-    if state is not None and compression is not None:
-        compression.load_state_dict(state)
+        if state.get("compression") is not None:
+            if self.compression is None:  # the residuals would be lost
+                raise ValueError("the state is of a run with compression: pass the same compress and wire_dtype")
+            self.compression.load_state_dict(state["compression"])
 
 
 class LocalSGD(CompressedAveraging):

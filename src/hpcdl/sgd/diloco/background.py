@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from mpi4py import MPI
 
@@ -13,8 +12,6 @@ from hpcdl.comm.channel import channel
 from hpcdl.comm.progress import engine, has_threads
 from hpcdl.comm.waits import watched
 from hpcdl.utils.logs import warn
-
-T = TypeVar("T")
 
 
 class Background(Jobs):
@@ -31,7 +28,7 @@ class Background(Jobs):
         engine.unfinished[self] = self.drain
         self._warns = self.comm.rank == 0 and not has_threads()
 
-    def submit(self, job: Callable[[], T]) -> Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> Future[T]:
         """Start a job after the earlier ones. If MPI allows no second thread, run it now."""
         if self._warns:
             warn("exchanges cannot overlap the steps, as MPI was not started with MPI.THREAD_MULTIPLE")

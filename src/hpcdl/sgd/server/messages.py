@@ -9,7 +9,7 @@ from collections.abc import Callable
 from enum import IntEnum, IntFlag
 from functools import cache
 from struct import Struct
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from mpi4py import MPI
@@ -22,8 +22,6 @@ from hpcdl.comm.waits import waiting, waiting_for
 from hpcdl.errors import RankFailedError
 from hpcdl.sgd.delays import poll_until
 from hpcdl.torch.objects import as_bytes
-
-Result = TypeVar("Result")
 
 TAG, OBJECT_TAG, STATE_TAG, STOP_TAG = 0, 1, 2, 3
 MAX_BYTES = 1 << 30
@@ -208,7 +206,7 @@ class Link:
             self._unless_lost(call)
         release_completed()  # the buffers are as large as the parameters
 
-    def _unless_lost(self, call: Callable[[], Result]) -> Result | None:
+    def _unless_lost[Result](self, call: Callable[[], Result]) -> Result | None:
         """Return the result of an MPI call. If it fails, or the peer has failed before, set `lost` and return None."""
         try:
             return None if self.lost else call()

@@ -160,9 +160,12 @@ class Backup(Order):
     """
 
     def __init__(self, workers: Iterable[int], *, backups: int) -> None:
-        """Require gradients from all but `backups` of the workers in each step."""
+        """Require gradients from all but `backups` of the workers in each step. Raise ValueError if none is left."""
         super().__init__(workers)
-        require_backups(backups, len(self.workers))
+        if backups < 0:
+            raise ValueError(f"backups must be at least 0, got {backups}")
+        if backups >= len(self.workers):
+            raise ValueError(f"backups must be less than the number of workers ({len(self.workers)}), got {backups}")
         self.needed = len(self.workers) - backups
         """The number of gradients per step."""
         self._contributed: set[int] = set()
@@ -192,14 +195,6 @@ class Backup(Order):
     def ready(self) -> list[int]:
         """Return the waiting workers that have not contributed to this step. The others must wait for the update."""
         return [worker for worker in self.waiting if worker not in self._contributed]
-
-
-def require_backups(backups: int, workers: int) -> None:
-    """Raise ValueError unless 0 <= backups < workers."""
-    if backups < 0:
-        raise ValueError(f"backups must be at least 0, got {backups}")
-    if backups >= workers:
-        raise ValueError(f"backups must be less than the number of workers ({workers}), got {backups}")
 
 
 def softsync_group(softsync: int | None, workers: int) -> int:

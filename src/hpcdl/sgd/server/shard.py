@@ -84,8 +84,8 @@ class Gradient(NamedTuple):
     worker: int
     values: Tensor
     weight: float  # what the loss is the mean over: the number of samples, or of their valid targets
-    staleness: int = 0
-    gradient_mask: Tensor | None = None  # for each parameter, whether it had a gradient; None: all had
+    staleness: int
+    gradient_mask: Tensor  # for each parameter, whether it had a gradient
 
 
 class Shard(Learner):
@@ -142,10 +142,10 @@ class Shard(Learner):
             total.add_(gradient.values, alpha=weight)
         if count > 1:
             total.div_(count)
-        masks = [None if gradient.gradient_mask is None else gradient.gradient_mask.tolist() for gradient in gradients]
+        masks = [gradient.gradient_mask.tolist() for gradient in gradients]
         values = torch.split(total, [part.numel() for part in self._pieces.parts])
         for (index, piece), value in zip(self._indexed_pieces(), values, strict=True):
-            has_gradient = any(mask is None or mask[index] for mask in masks)
+            has_gradient = any(mask[index] for mask in masks)
             piece.grad = value.view(piece.shape) if has_gradient else None
         self.update(0.0, rate=rate_factor)
 

@@ -112,11 +112,9 @@ class Worker:
         gradient = self.flat.gradient()
         sums = self._sums
         if self._accumulated is None:
-            self._accumulated, self._gradient_mask, self._base_versions = (
-                gradient,
-                self.flat.gradient_mask(),
-                list(self.versions),
-            )
+            self._accumulated = gradient
+            self._gradient_mask = self.flat.gradient_mask()
+            self._base_versions = list(self.versions)
         else:
             self._accumulated += gradient
             self._gradient_mask |= self.flat.gradient_mask()
