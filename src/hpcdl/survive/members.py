@@ -78,7 +78,8 @@ class Members:
         self.fatal_error: HpcdlError | None = None
         """The error that prevents this rank from continuing, if any."""
         self._hosts = info.hosts
-        self._control = Control(control, self.ranks, Node(self.rank, info.initial_ranks, Random(self.rank)))
+        self.control = Control(control, self.ranks, Node(self.rank, info.initial_ranks, Random(self.rank)))
+        """The transport of the consensus. Its communicator has all members, is never revoked, and has no votes."""
         self._retained: list[object] = []  # owners of buffers that MPI may still access
         # For noticing that this process was frozen for so long that the others may have declared it dead.
         self._last_poll, self._was_suspended = 0.0, False
@@ -95,12 +96,7 @@ class Members:
     @property
     def epoch(self) -> int:
         """The number of membership changes that the consensus has committed."""
-        return self._control.node.committed.epoch
-
-    @property
-    def control(self) -> Control:
-        """The transport of the consensus. Its communicator has all members, is never revoked, and has no votes."""
-        return self._control
+        return self.control.node.committed.epoch
 
     @property
     def hosts(self) -> list[str]:
@@ -190,7 +186,7 @@ class Members:
     def free(self) -> None:
         """Free both communicators. All members must call this, and only if no rank has ever failed."""
         self.data_comm.Free()
-        self._control.comm.Free()
+        self.control.comm.Free()
 
     def _poll_consensus(self) -> None:
         """Advance Raft, by which the ranks agree on the group's members, from a wait loop; at most once per POLL_S.
@@ -205,9 +201,9 @@ class Members:
         self._last_poll = now
         if elapsed > SUSPENDED_S:
             self._was_suspended = True
-            self._control.inquire()
-        self._control.poll()
-        node = self._control.node
+            self.control.inquire()
+        self.control.poll()
+        node = self.control.node
         # A process frozen for longer than the detection time has certainly been declared dead. Do not wait for the
         # peers to confirm it: meanwhile its detector, which missed their heartbeats, would report a live rank as dead.
         # PULSE is the heartbeat thread. A long pause there too shows that the whole process was frozen, and not merely
@@ -235,7 +231,7 @@ class Members:
             self.generation += 1
             old_positions = self.data_comm.Get_group().Translate_ranks(None, old_group)
             self.ranks = tuple(old_ranks[position] for position in old_positions)
-            self._control.report(set(old_ranks) - set(self.ranks))
+            self.control.report(set(old_ranks) - set(self.ranks))
             if self._agree_on_members():
                 return
 
@@ -260,18 +256,18 @@ class Members:
         Return True if every member saw the commit, and False if a further failure requires another recovery. Raise
         RankFailedError on all members if any has lost the quorum.
         """
-        node = self._control.node
+        node = self.control.node
         members = set(self.ranks)
         flags = QUORUM_POSSIBLE
         # Stop waiting if a current member has since been removed or has failed.
-        while not members & (node.former | self._control.failed):
+        while not members & (node.former | self.control.failed):
             if node.lost_quorum:
                 flags = 0
                 break
             if members == set(node.committed.members):
                 flags |= MEMBERS_COMMITTED
                 break
-            self._control.poll()
+            self.control.poll()
             os.sched_yield()
         bits, any_failed = self.agree(flags)  # the bitwise AND over the live members
         if not bits & QUORUM_POSSIBLE:
@@ -280,9 +276,9 @@ class Members:
 
     def _quorum_error(self) -> RankFailedError:
         """Mark this rank as unable to continue, and return the error that this and every later call will raise."""
-        node = self._control.node
+        node = self.control.node
         members = node.committed.members
-        failed = [rank for rank in members if rank in self._control.failed]
+        failed = [rank for rank in members if rank in self.control.failed]
         if node.excluded or self._declared_dead:
             reason = f"the others have continued without rank {self.rank}, which did not answer in time"
         else:
@@ -314,7 +310,7 @@ class Members:
         # Give the new processes rank numbers that were never used, and send them the group's state.
         new = tuple(range(len(self._hosts), len(self._hosts) + count))
         ranks = (*self.ranks, *new)
-        info = JoinInfo(self._control.node.first, ranks, self._hosts, payload)
+        info = JoinInfo(self.control.node.first, ranks, self._hosts, payload)
         shared = _share_join_info(merged, info)
         if shared is None:
             self.recover()
@@ -322,12 +318,12 @@ class Members:
         control, info = shared
         # Switch to the enlarged communicators, and have Raft commit the new members. The old ones stay alive, as they
         # may have messages pending.
-        self.retain((self.data_comm, self._control))
+        self.retain((self.data_comm, self.control))
         self.data_comm, self.ranks, self._hosts = merged, info.ranks, info.hosts
         self.generation += 1
-        self._control = Control(control, self.ranks, self._control.node, self._control.failed)
+        self.control = Control(control, self.ranks, self.control.node, self.control.failed)
         for rank in new:
-            self._control.join(rank)
+            self.control.join(rank)
         self._await_new_members()
         return new
 
@@ -353,7 +349,7 @@ class Members:
         end = time.monotonic() + JOIN_S
         while not result and not self.data_comm.Is_revoked():
             self._poll_consensus()
-            if time.monotonic() > end or self._control.failed.intersection(self.ranks):
+            if time.monotonic() > end or self.control.failed.intersection(self.ranks):
                 self.revoke()
             time.sleep(POLL_S)
         return result[0] if result else None

@@ -354,8 +354,6 @@ class Survivors:
     def _try_exchange(self, operation: _Operation, exchange: Exchange) -> bool:
         """Run one attempt at the all-reduce, and return whether it completed.
 
-        On an MPI error, revoke the communicator so that no other member waits for this one.
-
         Store its result, and the backup copies received of other ranks' inputs, in `operation`. On an MPI error, revoke
         the communicator so that no other member waits for this one. `retain` keeps the buffers of unfinished transfers
         alive, since MPI may still access them.
@@ -396,8 +394,12 @@ class Survivors:
         counts as ready, since it is raised only after that vote, by all ranks together. `repeats` counts the
         consecutive recoveries in which no rank had failed.
         """
+        holds = tuple(operation.inputs)
+        progress = _Status(
+            operation.number, operation.signature, operation.argument_error, operation.finished_generation, holds
+        )
         try:
-            statuses = self._members.allgather(self._status(operation))
+            statuses = self._members.allgather(progress)
             failed = [rank for rank in operation.contributors if rank not in self.members]
             # For each original participant, the survivors that have its input array or a backup copy of it.
             holders = {
@@ -479,19 +481,6 @@ class Survivors:
             operation.result.put(whole, work.flat)
         exchange.close()
         return True
-
-    def _status(self, operation: _Operation) -> _Status:
-        """Return this rank's progress in `operation`, to be sent to the other members after a recovery.
-
-        It tells which call this is, whether this rank has the result, and whose inputs it holds.
-        """
-        return _Status(
-            operation.number,
-            operation.signature,
-            operation.argument_error,
-            operation.finished_generation,
-            tuple(operation.inputs),
-        )
 
     def _record_losses(self, operation: _Operation) -> None:
         """Append the ranks that failed during `operation` to `self.lost`, each with the backup that replaced it."""
