@@ -20,31 +20,24 @@ def _pickling(process_set: ProcessSet) -> Any:
     return pkl5.Intracomm(process_set.comm)
 
 
-def _dumps(obj: Any) -> bytes:
-    """Pickle on the caller's thread, whose streams fill the tensors inside the object."""
-    from mpi4py import MPI
-
-    return MPI.pickle.dumps(obj)
-
-
-def _loads(data: bytes) -> Any:
-    from mpi4py import MPI
-
-    return MPI.pickle.loads(data)
-
-
 def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None, process_set: ProcessSet = WORLD) -> Any:
     """Return the root's object on every rank."""
+    from mpi4py import MPI
+
     root = process_set.ranks.index(root_rank)
-    data = _dumps(obj) if process_set.rank() == root else None
+    # Pickle on the caller's thread, whose streams fill the tensors inside the object.
+    data = MPI.pickle.dumps(obj) if process_set.rank() == root else None
     handle = process_set.submit("broadcast_object", name, lambda _: _pickling(process_set).bcast(data, root), root_rank)
-    return _loads(handle())
+    return MPI.pickle.loads(handle())
 
 
 def allgather_object(obj: Any, name: str | None = None) -> Any:
     """Return a list of all ranks' objects."""
-    data = _dumps(obj)
-    return [*map(_loads, WORLD.submit("allgather_object", name, lambda _: _pickling(WORLD).allgather(data))())]
+    from mpi4py import MPI
+
+    data = MPI.pickle.dumps(obj)  # on the caller's thread, as above
+    handle = WORLD.submit("allgather_object", name, lambda _: _pickling(WORLD).allgather(data))
+    return [*map(MPI.pickle.loads, handle())]
 
 
 def broadcast_parameters(params: Any, root_rank: int) -> None:
