@@ -529,7 +529,7 @@ def _group_sums(run, add, *, is_blocking=False):
     def add_first(x):
         add(torch.from_numpy(x), group)
 
-    _sums(run, add_first, lambda: bool(group.broken), add_later, add_on_peer, give_up, is_blocking=is_blocking)
+    _sums(run, add_first, lambda: bool(group.health.broken), add_later, add_on_peer, give_up, is_blocking=is_blocking)
     if from_rank_0(bool(gave_up)):
         side.recv(source=0) if RANK else gave_up[0].wait()
         group.abort()

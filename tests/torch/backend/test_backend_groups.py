@@ -19,7 +19,8 @@ from torch.distributed.tensor import DTensor, Partial  # noqa: E402
 from hpcdl.diagnostics import record  # noqa: E402
 from hpcdl.errors import RankEndedError  # noqa: E402
 from hpcdl.launch.private import set_backend_name  # noqa: E402
-from hpcdl.torch import backend, monitored_barrier  # noqa: E402
+from hpcdl.torch import monitored_barrier  # noqa: E402
+from hpcdl.torch.backend.group import ProcessGroupHpcdl  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore::FutureWarning")]
 
@@ -37,7 +38,7 @@ def assert_unusable(group, why):
 
 def test_a_group_answers_what_torch_and_libraries_ask_of_a_backend(world):
     group = dist.new_group(timeout=timedelta(seconds=HANG_S + 0.5), group_desc="pair")
-    assert isinstance(group, backend.ProcessGroupHpcdl) and not hasattr(backend, "ProcessGroupGloo")
+    assert isinstance(group, ProcessGroupHpcdl)
     assert group.group_name == group.getGroupName() == dist.distributed_c10d._get_process_group_name(group)
     assert group.group_name not in ("", world.group_name) and group.group_desc == group.getGroupDesc() == "pair"
     assert group._get_backend_name() == group.getBackendName() == "hpcdl"

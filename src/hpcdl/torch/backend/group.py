@@ -75,11 +75,6 @@ class ProcessGroupHpcdl(GroupBase):
         self.barrier_messages: list[tuple[object, list[MPI.Request]]] = []
         """Messages of monitored barriers that may still be on their way."""
 
-    @property
-    def broken(self) -> str:
-        """Why the group cannot be used any more; empty if it can."""
-        return self.health.broken
-
     # ---- running -------------------------------------------------------------------------------------------------
 
     def _run(
@@ -186,25 +181,15 @@ class ProcessGroupHpcdl(GroupBase):
         output_list = list_of(outputs)
         input_tensor = single_tensor(inputs)
         targets = destination(output_list, options)
-        return self._run(
-            "all_gather",
-            lambda to: calls.all_gather(self, targets, input_tensor, to),
-            [output_list],
-            options,
-            [input_tensor],
-        )
+        start = partial(calls.all_gather, self, targets, input_tensor)
+        return self._run("all_gather", start, [output_list], options, [input_tensor])
 
     def all_gather_single(self, output: Tensor, input_tensor: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in `output`."""
         options = options_of(allgather_options(), opts)
         target = destination(output, options)
-        return self._run(
-            "all_gather_single",
-            partial(calls.all_gather, self, target, input_tensor),
-            [output],
-            options,
-            [input_tensor],
-        )
+        start = partial(calls.all_gather, self, target, input_tensor)
+        return self._run("all_gather_single", start, [output], options, [input_tensor])
 
     def allgather_coalesced(
         self, output_lists: Sequence[TensorList], inputs: TensorList, opts: Any = None
@@ -304,13 +289,8 @@ class ProcessGroupHpcdl(GroupBase):
         output_list = list(outputs)
         input_list = list(inputs)
         targets = destination(output_list, options)
-        return self._run(
-            "all_to_all",
-            lambda to: gather_scatter.all_to_all(self, targets, input_list, to),
-            output_list,
-            options,
-            input_list,
-        )
+        start = partial(gather_scatter.all_to_all, self, targets, input_list)
+        return self._run("all_to_all", start, output_list, options, input_list)
 
     def all_to_all_single(
         self,

@@ -41,8 +41,8 @@ def barrier(process_group: Any, timeout: timedelta | None, wait_all_ranks: bool)
     timeout_s = group.timeout_s if timeout is None else timeout.total_seconds()
     if not timeout_s > 0:
         raise ValueError(f"timeout must be positive, got {timeout}")
-    if group.broken:
-        raise dist.DistBackendError(group.broken)
+    if group.health.broken:
+        raise dist.DistBackendError(group.health.broken)
     group.monitored += 1
     group.barrier_messages = [each for each in group.barrier_messages if not all(map(MPI.Request.Test, each[1]))]
     verdict = _collect(group, timeout_s, wait_all_ranks) if group.channel.rank == 0 else _report(group, timeout_s)
