@@ -159,14 +159,9 @@ def _is_well_formed(manifest: dict[str, Any]) -> bool:
 
 def entry_of(path: Path) -> dict[str, Any]:
     """Read a file and return its entry in the manifest."""
-    digest = hashlib.sha256()
-    size = 0
-    chunk = bytearray(1 << 18)
     with open(path, "rb", buffering=0) as file:
-        while count := file.readinto(chunk):
-            digest.update(memoryview(chunk)[:count])
-            size += count
-    return {"bytes": size, "sha256": digest.hexdigest()}
+        digest = hashlib.file_digest(file, "sha256")
+        return {"bytes": file.tell(), "sha256": digest.hexdigest()}
 
 
 def verify(path: Path, entry: dict[str, Any]) -> None:
