@@ -5,7 +5,6 @@ Each leaves a reference to an entry of the table `dtensors` in model.pt. Its ele
 
 from __future__ import annotations
 
-import copy
 import zlib
 from collections import Counter
 from typing import TYPE_CHECKING, Any
@@ -18,7 +17,7 @@ from hpcdl.arrays.torch import is_dtensor
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.kinds import core
-from hpcdl.torch.checkpoint.lazy import Shard, allocated, read_into
+from hpcdl.torch.checkpoint.lazy import Shard, allocated, mapped, read_into
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -132,22 +131,17 @@ def resolve_references(states: dict[str, Any], table: dict[str, Any], model: nn.
     meshes = {layout: _new_mesh(ranks, *layout) for layout in layouts}
 
     def resolved(value: Any) -> Any:
-        if type(value) is dict and REFERENCE in value:
-            entry = table[value[REFERENCE]]
-            if entry["mesh_of"] is None:
-                return _destination(entry, meshes.get(entry["mesh"]), None)
-            like = model_dtensors.get(entry["mesh_of"])
-            if like is None:
-                return allocated(entry["values"])
-            return _destination(entry, like.device_mesh, like.placements if entry["same_placements"] else None)
-        if isinstance(value, dict):
-            changed = copy.copy(value)  # a module's state has attributes too
-            for key, item in value.items():
-                changed[key] = resolved(item)
-            return changed
-        return type(value)(map(resolved, value)) if type(value) in (list, tuple) else value
+        if type(value) is not dict:
+            return value
+        entry = table[value[REFERENCE]]
+        if entry["mesh_of"] is None:
+            return _destination(entry, meshes.get(entry["mesh"]), None)
+        like = model_dtensors.get(entry["mesh_of"])
+        if like is None:
+            return allocated(entry["values"])
+        return _destination(entry, like.device_mesh, like.placements if entry["same_placements"] else None)
 
-    return {name: resolved(state) for name, state in states.items()}
+    return {name: mapped(state, resolved, REFERENCE) for name, state in states.items()}
 
 
 def _new_mesh(ranks: int, device: str, shape: tuple[int, ...], names: tuple[str, ...] | None) -> Any:

@@ -110,17 +110,20 @@ def read_into(saved: SavedTensor | Tensor, destination: Tensor, start: int = 0) 
         _copy_slice(saved, destination.detach(), start)
 
 
-def mapped(value: Any, function: Callable[[Any], Any]) -> Any:
-    """Apply the function to the leaves of dicts, lists and tuples. An unchanged container stays the same object."""
-    if isinstance(value, dict):
+def mapped(value: Any, function: Callable[[Any], Any], marker: str = "") -> Any:
+    """Apply the function to the leaves of dicts, lists and tuples. An unchanged container stays the same object.
+
+    A dict with the key `marker` stands for one value, and is a leaf.
+    """
+    if isinstance(value, dict) and not (marker and marker in value):
         changed = copy.copy(value)  # a module's state has attributes too
         for key, item in value.items():
-            changed[key] = mapped(item, function)
+            changed[key] = mapped(item, function, marker)
         return value if all(map(is_, value.values(), changed.values())) else changed
     if type(value) in (list, tuple):
         if {*map(type, value)} <= {int, float, str}:  # such as a sampler's million indices
             return value
-        return type(value)(mapped(item, function) for item in value)
+        return type(value)(mapped(item, function, marker) for item in value)
     return function(value)
 
 
@@ -129,11 +132,6 @@ def leaves(value: Any, kind: type[Any]) -> list[Any]:
     found: dict[int, Any] = {}
     mapped(value, lambda leaf: found.setdefault(id(leaf), leaf) if isinstance(leaf, kind) else leaf)
     return [*found.values()]
-
-
-def saved_tensors_in(value: Any) -> list[SavedTensor]:
-    """Return the tensors in a state that have not been read."""
-    return leaves(value, SavedTensor)
 
 
 def allocated(value: Any) -> Any:

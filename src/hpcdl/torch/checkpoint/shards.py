@@ -52,15 +52,12 @@ def is_sharded(part: Any) -> bool:
     return hasattr(type(part), "sharded_state_dict") or "sharded_state_dict" in getattr(part, "__dict__", ())
 
 
-def with_shards(value: Any) -> Any:
-    """Return the content of model.pt with a `SavedTensor` for each tensor that is in the shard files."""
-    if type(value) is dict and EXTENTS in value:
-        extents = [Extent(shard_file(int(rank)), *location) for rank, *location in value[EXTENTS]]
-        return SavedTensor(value["shape"], value["dtype"], extents, [*range(len(value["shape"]))])
-    if isinstance(value, dict):
-        for key, item in value.items():
-            value[key] = with_shards(item)
-    return type(value)(map(with_shards, value)) if type(value) in (list, tuple) else value
+def from_shard_files(value: Any) -> Any:
+    """Return a `SavedTensor` for a dict of `EXTENTS` in model.pt, and any other leaf as it is."""
+    if type(value) is not dict:
+        return value
+    extents = [Extent(shard_file(int(rank)), *location) for rank, *location in value[EXTENTS]]
+    return SavedTensor(value["shape"], value["dtype"], extents, [*range(len(value["shape"]))])
 
 
 class _ShardInfo(NamedTuple):
