@@ -124,7 +124,7 @@ def choose(job: Mapping[str, str], launcher_args: Sequence[str] = (), *, mpiexec
             remedy = 'give it its own options, or use srun, by LAUNCH="..."'
             warnings.append(f"{launcher[0]} cannot apply {' '.join(placement)}: {remedy}")
         # mpiexec starts one SLURM task on each node, which needs the resources of all ranks there, not those of one.
-        _drop(variables, PER_TASK)
+        drop(variables, PER_TASK)
         if mpi.vendor == OPEN_MPI and "SLURM_GPUS" in variables and variables.get("SLURM_JOB_NUM_NODES", "1") != "1":
             # With --gpus each step asks for all of the job's GPUs, so that of the daemons must include this node.
             for prefix in "PRTE", "OMPI":  # from and before Open MPI 5
@@ -142,13 +142,6 @@ def is_srun(launcher: list[str]) -> bool:
     return launcher[0].endswith("srun") or "srun" in map(os.path.basename, launcher)
 
 
-def without(variables: Mapping[str, str], patterns: str) -> dict[str, str]:
-    """Return the variables whose names match none of the space-separated shell patterns."""
-    remaining = dict(variables)
-    _drop(remaining, patterns)
-    return remaining
-
-
 def shell_line(command: list[str], variables: Mapping[str, str], current: Mapping[str, str]) -> str:
     """Return a line that runs the command with `variables`, in a shell whose environment is `current`."""
     removed = [word for name in sorted(current.keys() - variables.keys()) for word in ("-u", name)]
@@ -156,7 +149,7 @@ def shell_line(command: list[str], variables: Mapping[str, str], current: Mappin
     return shlex.join(["env", *removed, *changed, *command])
 
 
-def _drop(variables: dict[str, str], patterns: str) -> None:
+def drop(variables: dict[str, str], patterns: str) -> None:
     """Delete the variables whose names match any of the space-separated shell patterns."""
     for name in list(variables):
         if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
@@ -190,20 +183,20 @@ def _drop_inherited(variables: dict[str, str], site: Site, record: str) -> None:
     """
     # A step ID means that sbatch was called inside a job step: drop that step's binding and PMI variables.
     if variables.get("SLURM_STEP_ID") or variables.get("SLURM_STEPID"):
-        _drop(variables, OF_A_STEP)
+        drop(variables, OF_A_STEP)
         if variables.get("SLURM_MEM_BIND_TYPE"):
-            _drop(variables, "SLURM_MEM_BIND*")
+            drop(variables, "SLURM_MEM_BIND*")
         # Keep the MPI plugin only if it is one that a site installs for its own MPICH, or if a module sets it.
         if not variables.get("SLURM_MPI_TYPE", "").startswith(SITE_PLUGINS) and not site.module_sets("SLURM_MPI_TYPE"):
-            _drop(variables, "SLURM_MPI_TYPE")
-    _drop(variables, "SLURM_MEM_PER_* SLURM_NPROCS SLURM_PROCID SLURM_LOCALID")  # srun takes the job's memory
+            drop(variables, "SLURM_MPI_TYPE")
+    drop(variables, "SLURM_MEM_PER_* SLURM_NPROCS SLURM_PROCID SLURM_LOCALID")  # srun takes the job's memory
     # Drop the variables of GPU and task options that the record does not show for this job.
     if record:
         for names, pattern in OPTIONS_IN_RECORD.items():
             if not re.search(pattern, record, re.DOTALL):
-                _drop(variables, names)
+                drop(variables, names)
         if not re.search(r"[=,]gres[/:]gpu", record) and not variables.get("SLURM_JOB_GPUS"):
-            _drop(variables, "SLURM_GPU_BIND SLURM_TRES_BIND")
+            drop(variables, "SLURM_GPU_BIND SLURM_TRES_BIND")
 
 
 def _set_defaults(variables: dict[str, str], site: Site) -> list[str]:
@@ -300,7 +293,7 @@ def _mpich_launcher(variables: dict[str, str], site: Site, mpi: Mpi, ranks: int,
     if (not is_intel or site.exists(pmi_library)) and site.has_plugin("pmi2"):
         return _srun(variables, ranks, "pmi2")
     # Fall back to mpiexec, under which Intel MPI must not load SLURM's PMI library.
-    _drop(variables, "I_MPI_PMI_LIBRARY")
+    drop(variables, "I_MPI_PMI_LIBRARY")
     return [_find_mpiexec(site, mpi), "-n", str(ranks)]
 
 

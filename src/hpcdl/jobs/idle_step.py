@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hpcdl.jobs import job
-from hpcdl.jobs.choice import PER_TASK, without
+from hpcdl.jobs.choice import PER_TASK, drop
 from hpcdl.jobs.job_report import REQUESTS
 from hpcdl.jobs.supervisor import KILL_AFTER_S
 
@@ -43,7 +43,8 @@ def idle_step(
     Another thread calls `on_signal` for each signal that SLURM sends to it.
     """
     command = [*SRUN.split(), *python_tool("idle_task.py", *REQUESTS)]
-    variables = without(variables, OF_THE_RANKS)
+    variables = dict(variables)
+    drop(variables, OF_THE_RANKS)
     is_over = threading.Event()
     starting = threading.Lock()
     steps: list[subprocess.Popen[bytes]] = []

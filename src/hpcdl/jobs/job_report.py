@@ -115,22 +115,20 @@ def report_stopping(number: int) -> bool:
 
     `number` is a signal that the ranks know of, which may have reached only one of them, or 0.
     """
-    if number and _destination.endswith("/"):
+    if number:
         _leave_note("requested")
     return _send_event("stopping", number) == "noted"
 
 
 def report_agreed() -> None:
     """Report that all ranks have begun to stop, at one step."""
-    if _destination.endswith("/"):
-        _leave_note("agreed")
+    _leave_note("agreed")
     _send_event("agreed")
 
 
 def report_ignored() -> None:
     """Report that this rank's program has ignored a request to stop, and has then exited with 0."""
-    if _destination.endswith("/"):
-        _leave_note("ignored")
+    _leave_note("ignored")
     _send_event("ignored")
 
 
@@ -143,15 +141,13 @@ def has_peer_ignored() -> bool:
 
 def report_terminated() -> None:
     """Tell container.sbatch that this rank's program has exited with 0 after SIGTERM. hpcdl start knows by itself."""
-    if _destination.endswith("/"):
-        _leave_note("requested")
-        _leave_note("maybe-stopped")
+    _leave_note("requested")
+    _leave_note("maybe-stopped")
 
 
 def report_left_waiting() -> None:
     """Report that this rank stops only because another has left, and not by its program's exit with 75."""
-    if _destination.endswith("/"):
-        _leave_note("unconfirmed")
+    _leave_note("unconfirmed")
     _send_event("left_waiting")
 
 
@@ -197,8 +193,9 @@ def _send_event(event: str, number: int = 0) -> str:
 
 
 def _leave_note(name: str) -> bool:
-    """Create an empty file in the job's folder of notes, and return whether that was possible."""
-    with suppress(OSError):
-        Path(_destination, name).touch()
-        return True
+    """Create an empty file in the job's folder of notes, if it has one. Return whether the note is there."""
+    if _destination.endswith("/"):
+        with suppress(OSError):
+            Path(_destination, name).touch()
+            return True
     return False
