@@ -27,11 +27,15 @@ def replace(package: str, name: str, new: object) -> None:
 
 
 @contextmanager
-def environment_with(variables: Mapping[str, str]) -> Iterator[None]:
-    """Give existing environment variables other values during the block."""
-    previous = {name: os.environ[name] for name in variables}
+def environment_with(variables: Mapping[str, str], hiding: tuple[str, ...] = ()) -> Iterator[None]:
+    """Set these environment variables during the block, and hide the others that have one of these prefixes."""
+    previous = {name: value for name, value in os.environ.items() if name in variables or name.startswith(hiding)}
+    for name in previous.keys() - variables.keys():
+        del os.environ[name]
     os.environ.update(variables)
     try:
         yield
     finally:
+        for name in variables.keys() - previous.keys():
+            os.environ.pop(name, None)
         os.environ.update(previous)

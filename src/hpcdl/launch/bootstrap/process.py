@@ -20,6 +20,7 @@ from hpcdl.comm.launch import note_own_world
 from hpcdl.comm.waits import counts_of, watched
 from hpcdl.diagnostics.job_abort import leave_ends_to_launcher
 from hpcdl.launch.bootstrap import guard, interface, pmi_server
+from hpcdl.launch.patching import environment_with
 
 LAUNCHER_VARIABLES = ("PMI_", "PMIX_", "MPI_LOCAL", "OMPI_COMM_WORLD_", "SLURM_")
 """Prefixes of what a launcher above torchrun has set. It describes torchrun's place, not this rank's."""
@@ -89,7 +90,8 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
             **interface.mpi_variables(),
             **variables,
         }
-        with _launcher_variables_replaced(init_variables), _keeping_handler(signal.SIGUSR1):
+        # Only for now, since a rank's children are not ranks.
+        with environment_with(init_variables, hiding=LAUNCHER_VARIABLES), _keeping_handler(signal.SIGUSR1):
             from mpi4py import MPI
 
             if not MPI.Is_initialized():  # mpi4py.rc.initialize is off
@@ -110,20 +112,6 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
     leave_ends_to_launcher()
     atexit.register(_linger)
     util.Finalize(None, _linger, exitpriority=0)  # multiprocessing's forked workers run no exit handlers
-
-
-@contextmanager
-def _launcher_variables_replaced(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set these variables and hide an outer launcher's. Both are undone, since a rank's children are not ranks."""
-    hidden = {name: os.environ.pop(name) for name in [*os.environ] if name.startswith(LAUNCHER_VARIABLES)}
-    hidden |= {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables:
-            os.environ.pop(name, None)
-        os.environ.update(hidden)
 
 
 @contextmanager
