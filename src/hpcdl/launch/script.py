@@ -85,7 +85,7 @@ def run(options: Options) -> None:
 
 def _set_first_import_path(folder: str, always: bool = False) -> None:
     """Replace the entry of sys.path that python has added for hpcdl run itself."""
-    if not (sys.flags.isolated or getattr(sys.flags, "safe_path", False)):
+    if not sys.flags.safe_path:
         sys.path[0] = folder
     elif always:
         sys.path.insert(0, folder)

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from hpcdl.diagnostics.addresses import addresses
 from hpcdl.diagnostics.listeners import bind, listen
+from hpcdl.diagnostics.server import decode, encode
 from hpcdl.launch.options import Options, UsageError
 
 SECRET, SECRET_FILE = "HPCDL_LAUNCH_SECRET", "~/.hpcdl-launch-secret"
@@ -53,7 +54,7 @@ class Link:
     def send(self, **message: Any) -> None:
         """Send a message; one to a launcher that has gone is dropped."""
         with self._lock, suppress(OSError):
-            self.connection.sendall(json.dumps(message).encode() + b"\n")
+            self.connection.sendall(encode(message))
 
     def receive(self, timeout_s: float | None = None) -> dict[str, Any]:
         """Return the next message; an empty one if the connection has ended, or none has come in time."""
@@ -69,8 +70,7 @@ class Link:
                 self._buffer += data
             self.connection.settimeout(None)
             line, _, self._buffer = self._buffer.partition(b"\n")
-            message = json.loads(line)
-            return message if isinstance(message, dict) else {}
+            return decode(line)
         return {}
 
     def keep_alive(self) -> None:
