@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from inspect import signature
-from itertools import chain, groupby, islice
+from itertools import batched, chain, groupby
 from pathlib import Path
 from typing import Any
 
@@ -196,15 +196,14 @@ def _can_skip_logits(model: Any) -> bool:
 # ---- the samples -----------------------------------------------------------------------------------------------------
 
 
-def tokenize(texts: Iterable[str], model: str, at_once: int = 1000) -> list[Tensor]:
+def tokenize(texts: Iterable[str], model: str) -> list[Tensor]:
     """Return the tokens of each text, followed by the end-of-text token."""
-    return [*map(torch.tensor, _tokenize_lazily(texts, model, at_once))]
+    return [*map(torch.tensor, _tokenize_lazily(texts, model))]
 
 
-def _tokenize_lazily(texts: Iterable[str], model: str, at_once: int = 1000) -> Iterator[list[int]]:
+def _tokenize_lazily(texts: Iterable[str], model: str) -> Iterator[list[int]]:
     eos = tokenizer(model).eos_token_id
-    texts = iter(texts)
-    while chunk := [*islice(texts, at_once)]:
+    for chunk in map(list, batched(texts, 1000)):  # noqa: B911
         # A text that happens to contain "<|endoftext|>" stays text.
         for tokens in tokenizer(model)(chunk, split_special_tokens=True, verbose=False)["input_ids"]:
             yield tokens if eos is None or tokens[-1:] == [eos] else [*tokens, eos]

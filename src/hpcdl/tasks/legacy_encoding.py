@@ -5,7 +5,6 @@ It ignored `system` and `input`, passed tool calls on as they were, and did not 
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -95,14 +94,7 @@ def _encode_completion(
 
 def _renderer(tokenizer: Any, fields: Mapping[str, Any]) -> Callable[..., Any]:
     """Return the chat template as a function of messages, with a record's tools and arguments."""
-    tools = _json_field(fields.get("tools"))
-    extra = _json_field(fields.get("chat_template_kwargs"))
+    tools = parse_cell(fields.get("tools"), "the tools")
+    extra = parse_cell(fields.get("chat_template_kwargs"), "the chat_template_kwargs")
     options = {"tokenize": False, "tools": tools or None, "tokenizer_kwargs": {"verbose": False}}
     return partial(tokenizer.apply_chat_template, **options | (extra or {}))
-
-
-def _json_field(value: Any) -> Any:
-    """Return a field's value, parsed if it is JSON text; None if it is empty."""
-    if not value:
-        return None
-    return json.loads(value) if isinstance(value, str) else value
