@@ -175,6 +175,16 @@ def test_what_is_wrong_on_one_rank_is_refused_by_all(comm: MPI.Intracomm) -> Non
         exact.register_comm_hook(comm, allreduce_hook)
 
 
+def test_a_new_size_of_buckets_leaves_exact_sums_as_they_are(comm: MPI.Intracomm) -> None:
+    module = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
+    nn.init.constant_(module[0].weight, 2.0)
+    nn.init.constant_(module[1].weight, 8.0)
+    model = DistributedDataParallel(module, comm, same_result=True)
+    model.reducer.resize(1)
+    model(torch.full((1, 1), comm.rank + 1.0)).sum().backward()
+    assert [layer.weight.grad.item() for layer in module] == [12, 3]
+
+
 @pytest.mark.thorough
 def test_a_compiled_wrapper_follows_one_process(comm: MPI.Intracomm) -> None:
     follow(comm, torch.compile(DistributedDataParallel(network(), comm), backend="eager"), network())

@@ -84,6 +84,9 @@ class ExactReducer(Reducer):
             )
         )
 
+    def _rebuild_all(self) -> None:
+        """Do nothing: exact sums have no buckets, and they keep the module's order of the parameters."""
+
     def prepare_pass(self) -> None:
         """Before a forward or a backward pass: begin the step if necessary, and clear `.grad` for the micro-batch."""
         if self._reduction_pending:
