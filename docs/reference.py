@@ -33,7 +33,7 @@ MORE = {
 INTERNAL = {
     "Plan": ("steps", "enter", "interrupt"),
     "Work": ("go_on", "drive", "is_neglected"),
-    "GradScaler": ("take_part", "look", "look_at_rest", "follow"),
+    "GradScaler": ("take_part", "follow"),
 }
 """Methods that only other parts of hpcdl call."""
 DATA = {

@@ -69,7 +69,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command named in `argv` (by default sys.argv), and return the exit status.
 
     `run` and `start` launch a user's program, and handle their own errors. For other commands, a usage error is printed
-    once for all ranks, and an unexpected exception aborts them all. `several()` is true if there are other ranks.
+    once for all ranks, and an unexpected exception aborts them all.
     """
     words = [*(sys.argv[1:] if argv is None else argv)]
     if words[:1] == ["run"] and words[1:2] not in (["-h"], ["--help"]):

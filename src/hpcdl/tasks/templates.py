@@ -284,7 +284,7 @@ def _has_verbatim(rendered: Text, marked_chat: MarkedChat, part: Part, text: str
 
 
 def _check_all_rendered(original_chat: Chat, chat: Chat, marked_chat: MarkedChat, rendered: Text) -> None:
-    """Raise Dropped unless each message of the record, passed to the template as `chat`, is in the text."""
+    """Raise DroppedMessageError unless each message of the record, passed to the template as `chat`, is in the text."""
     for number, (index, name) in enumerate(marked_chat.parts):
         if number not in rendered.places and (
             name == CALLS or (name == CONTENT and "tool_calls" not in chat.messages[index])

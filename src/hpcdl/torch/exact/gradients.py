@@ -72,10 +72,9 @@ class ExactGradients:
     A fast rank is given more parts. If a gradient has grown or shrunk too much for its fixed-point scale, the loop
     repeats the parts; afterwards `counted` holds the indices of those that this rank has contributed to the sum.
 
-    When a custom buffer first changes, the part is repeated a few times with `again` true, to classify it. Moving
-    averages and step counters are accepted. Other state, such as a sum or a queue, is an `HpcdlError` on all ranks that
-    names the tensor, unless its module declares it: `exact_state = {"center": "mean", "cache": "local"}`. All ranks
-    start with rank 0's parameters and buffers; if they drift apart, they get a `MismatchError`.
+    Any other buffer that forward changes is an `HpcdlError` on all ranks that names the tensor, unless its module
+    declares it: `exact_state = {"center": "mean", "cache": "local"}`. All ranks start with rank 0's parameters and
+    buffers; if they drift apart, they get a `MismatchError`.
 
     - `seed`: the base of each part's random seed.
     - `audit`: the fraction of parts that a second rank recomputes, to detect silent data corruption; `FaultyRankError`
