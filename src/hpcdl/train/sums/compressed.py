@@ -141,7 +141,8 @@ class CompressedSums(AllReduceSums):
     def state(self) -> State:
         """Add this rank's residuals, and the factor of the learning rate."""
         per_rank = {"looked": self._error_sample, "compression": self.compression.state_dict()}
-        return State(super().state().replicated | {"sign_rate": self._rate_factor}, per_rank)
+        factor = {} if self._rate_factor is None else {"sign_rate": self._rate_factor}
+        return State(super().state().replicated | factor, per_rank)
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Resume from the residuals."""

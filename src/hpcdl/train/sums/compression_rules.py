@@ -35,8 +35,8 @@ def adjust_optimizer(method: Any, recipe: Recipe, optimizer: Optimizer) -> None:
             group |= {"momentum": 0.0, "weight_decay": group["weight_decay"] / (1 - method.momentum)}
 
 
-def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> float:
-    """Return the method's factor of the default learning rate (a collective call).
+def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> float | None:
+    """Return the method's factor of the default learning rate, if it has one (a collective call).
 
     Earlier releases applied signSGD's with feedback too, and their runs keep it.
     """
@@ -46,10 +46,10 @@ def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> flo
     return factor or 1.0
 
 
-def with_rate_factor(method: Method, factor: float, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
+def with_rate_factor(method: Method, factor: float | None, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
     """Multiply the learning rates by the factor, unless --lr has set them or Adam normalises its steps anyway."""
     groups = [group for group in optimizer.param_groups if "betas" not in group and group.get("lr") is not None]
-    if factor != 1 and recipe.lr is None and groups:
+    if factor not in (None, 1) and recipe.lr is None and groups:
         for group in groups:
             group["lr"] = group["lr"] * factor  # not in place: groups may share a tensor
         logger.info(
