@@ -60,6 +60,7 @@ if not is_rank():  # a second of each, to import what none of them uses
 
 RECORD = None if is_rank() else os.environ.pop("TEST_RECORD", None)
 SAMPLE_SEED = None if is_rank() else os.environ.pop("TEST_SAMPLE", None)
+IS_REPEAT = not is_rank() and bool(os.environ.pop("TEST_REPEAT", None))
 PROCESSES = cpu.Tree(int(os.environ.pop(cpu.ROOT, os.getpid())))
 LEFT_OUT = pytest.StashKey[int]()
 CASES_OF_CI = pytest.StashKey[set[str]]()
@@ -116,11 +117,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(specname="pytest_collection_modifyitems", trylast=True)
 def pytest_sample_exhaustive_cases(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep a covering sample of the exhaustive cases that -k and -m have left."""
+    """Keep a covering sample of the exhaustive cases that -k and -m have left, and of a repeat only a share."""
     if not SAMPLE_SEED:
         return
     in_ci = config.stash[CASES_OF_CI]
-    kept = in_ci | sample.covering({item.nodeid for item in items} - in_ci, in_ci, SAMPLE_SEED)
+    selected = {item.nodeid for item in items}
+    kept = selected & in_ci | sample.covering(selected - in_ci, in_ci, SAMPLE_SEED)
+    if IS_REPEAT:
+        kept = sample.repeated(kept, SAMPLE_SEED)
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in kept])
     items[:] = [item for item in items if item.nodeid in kept]
 

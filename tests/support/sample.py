@@ -1,7 +1,11 @@
-"""The covering sample of the exhaustive cases that `make test-all` runs. A seed varies it from week to week."""
+"""The samples of the cases that `make test-all` runs. A seed varies them from week to week."""
 
 from collections import defaultdict
+from math import ceil
 from random import Random
+
+REPEATED = 0.2
+"""The share of its cases that a step runs again in another environment."""
 
 
 def covering(candidates, others, seed):
@@ -11,18 +15,29 @@ def covering(candidates, others, seed):
     Plain numbers are seeds or parts of a sweep, so a function runs with one of them.
     """
     covered = {trait for case in others for trait in named_traits(case)}
-    by_file = defaultdict(list)
-    for case in sorted(candidates):
-        by_file[file_of(case)].append(case)
     chosen = set()
-    for file, cases in by_file.items():
-        Random(f"{seed} {file}").shuffle(cases)
+    for cases in shuffled_by_file(candidates, seed):
         uncovered = {case: traits(case) - covered for case in cases}
         while any(uncovered.values()):
             best = max(cases, key=lambda case: len(uncovered[case]))
             chosen.add(best)
             uncovered = {case: left - uncovered[best] for case, left in uncovered.items()}
     return chosen
+
+
+def repeated(candidates, seed):
+    """Return a share of each file's cases, and at least one. Another step runs their laws in the usual environment."""
+    return {case for cases in shuffled_by_file(candidates, seed) for case in cases[: ceil(REPEATED * len(cases))]}
+
+
+def shuffled_by_file(candidates, seed):
+    """Return a list of cases for each file, in an order that the other files do not change."""
+    by_file = defaultdict(list)
+    for case in sorted(candidates):
+        by_file[file_of(case)].append(case)
+    for file, cases in by_file.items():
+        Random(f"{seed} {file}").shuffle(cases)
+    return by_file.values()
 
 
 def traits(case):

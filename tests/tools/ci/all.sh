@@ -14,6 +14,8 @@ in_turn() {  # prints the argument whose turn it is, or all of them where nothin
     if [ "$TEST_SAMPLE" ]; then echo "${@:TEST_SAMPLE % $# + 1:1}"; else echo "$@"; fi
 }
 
+repeat() { TEST_REPEAT=1 step "$@"; }  # a share of cases that another step runs in the usual environment
+
 bound_step() { step "${@:2}"; }  # unbound, for the races that need ranks to run at the same time
 
 lightning() {  # for the jobs that run it, and out of the other tests' sight
@@ -36,9 +38,9 @@ on_this_host() { step make test TIERS=exhaustive ARGS="$(echo --ignore=tests/{cl
 
 openmpi() {
     step make test MPI=openmpi TESTS="${library[*]} tests/train"
-    step make test MPI=openmpi TIERS=quick,thorough,exhaustive TESTS=tests/programs
+    repeat make test MPI=openmpi TIERS=quick,thorough,exhaustive TESTS=tests/programs
     step make bench NAME=survive-soak MPI=openmpi ARGS=--demo
-    step tests/tools/ci/suite.sh cluster MPI=openmpi TIERS=quick,thorough,exhaustive
+    repeat tests/tools/ci/suite.sh cluster MPI=openmpi TIERS=quick,thorough,exhaustive
 }
 
 slurm() {  # the templates, the usual GPU options and a sample of endings on a current SLURM
@@ -50,13 +52,13 @@ slurm() {  # the templates, the usual GPU options and a sample of endings on a c
 
 gpus() {  # another transport and order of kernels, for the tests that they can change
     local gpu=(make test-gpu TIERS=quick,thorough,exhaustive)
-    step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 HPCDL_NCCL=0 \
+    repeat "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 HPCDL_NCCL=0 \
         TESTS="$(echo tests/gpu/test_{arrays,backend,collectives,commands,ddp,handoff,ipc,messages,pipeline,torchdevice}.py)"
-    step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compression}.py)"
-    step "${gpu[@]}" FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
-    step "${gpu[@]}" MPI=openmpi TESTS=tests/gpu/test_collectives.py
+    repeat "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compression}.py)"
+    step "${gpu[@]}" FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py  # whole, as CI passes MPI no device pointers
+    repeat "${gpu[@]}" MPI=openmpi TESTS=tests/gpu/test_collectives.py
     step env CUPY_CUDA_PER_THREAD_DEFAULT_STREAM=1 make test-gpu TESTS=tests/gpu/test_program_state.py
-    step tests/gpu/posing/run.sh 4 make test-gpu
+    repeat tests/gpu/posing/run.sh 4 make test-gpu
     step make test-nvrtc
 }
 

@@ -49,15 +49,17 @@ def make_project(tmp_path):
 def test_the_sample_is_drawn_from_the_exhaustive_cases_that_are_selected(tmp_path):
     make_project(tmp_path)
 
-    def selected(seed, *options):
-        env = os.environ | {"TEST_SAMPLE": seed, "PYTEST_ADDOPTS": ""}
+    def selected(seed, *options, **variables):
+        env = os.environ | {"TEST_SAMPLE": seed, "PYTEST_ADDOPTS": "", **variables}
         command = [sys.executable, "-m", "pytest", "--all", "--collect-only", "-q", *options]
         printed = subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=HANG_S)
         return {line.rpartition("::test_")[2] for line in printed.splitlines() if "::" in line}
 
-    left_out = selected("") - selected("1")
+    every, sampled = selected("", TEST_REPEAT="1"), selected("1")
+    left_out = every - sampled
     assert sorted(case[:-3] for case in left_out) == ["first_case", "only_exhaustive"]
     assert selected("1", "-k", " or ".join(left_out)) == left_out
+    assert selected("1", TEST_REPEAT="1") < sampled
 
 
 @pytest.mark.thorough

@@ -4,7 +4,7 @@ from itertools import product
 from random import Random
 
 import pytest
-from sample import covering
+from sample import covering, repeated
 
 AXES = ("sum", "min", "max"), ("float32", "bfloat16", "int8", "bool"), ("np2", "np3", "np7")
 PRODUCT = [f"tests/test_a.py::test_law[{'-'.join(row)}]" for row in product(*AXES)]
@@ -38,3 +38,10 @@ def test_a_property_test_gets_one_seed_beyond_those_of_ci():
     cases = [f"tests/test_a.py::test_property[{seed}-np2]" for seed in range(20)]
     weeks = [covering(cases[3:], cases[:3], week) for week in range(5)]
     assert {*map(len, weeks)} == {1} and len(set().union(*weeks)) > 1
+
+
+def test_a_repeat_runs_a_fifth_of_each_file_and_in_time_all_cases():
+    cases = [*PRODUCT[:35], "tests/test_b.py::test_alone"]
+    weeks = [repeated(cases, week) for week in range(52)]
+    assert all(len(week) == 7 + 1 and cases[-1] in week for week in weeks)
+    assert set().union(*weeks) == {*cases}
