@@ -166,26 +166,30 @@ class Group(NamedTuple):
         return cast("Result", watched(world).bcast(result, self.ranks[0]))
 
 
-def split_groups(comm: MPI.Intracomm) -> list[Group]:
-    """Return the groups to measure: two ranks of one node, two on different nodes, and all (a collective call).
+def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
+    """Return the groups of ranks to measure, by title: two ranks of one node, two on different nodes, and all.
 
-    Each has a new communicator. A group is left out if the job has no such ranks, and the last one if there are only
-    two ranks.
+    A group is left out if the job has no such ranks, and the last one if there are only two ranks.
     """
     from hpcdl.comm.channel import channel
 
     nodes = channel(comm).nodes
     pair = next((node[:2] for node in nodes if len(node) > 1), None)
-    members: dict[str, Sequence[int]] = {}
+    groups: dict[str, Sequence[int]] = {}
     if pair:
-        members["2 of a node"] = pair
+        groups["2 of a node"] = pair
     if len(nodes) > 1:
-        members["2 nodes"] = nodes[0][0], nodes[1][0]
+        groups["2 nodes"] = nodes[0][0], nodes[1][0]
     if comm.size > 2:
-        members[f"all {comm.size}"] = range(comm.size)
+        groups[f"all {comm.size}"] = range(comm.size)
+    return groups
+
+
+def split_groups(comm: MPI.Intracomm) -> list[Group]:
+    """Return the groups to measure, each with a new communicator (a collective call)."""
     return [
         Group(title, ranks, cast("MPI.Intracomm", watched(comm).Split(comm.rank not in ranks)))
-        for title, ranks in members.items()
+        for title, ranks in groups_of(comm).items()
     ]
 
 
