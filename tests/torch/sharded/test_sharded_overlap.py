@@ -80,7 +80,7 @@ def blocks_of(twins):
 def complete_reductions(twins):
     """As a fast network would, so that a change which goes unnoticed shows."""
     early = twins.optimizer._coordinator.early
-    early._queue.wait(early._last_ticket)
+    early.queue.wait(early._last_ticket)
 
 
 # ---- any loop --------------------------------------------------------------------------------------------------------
