@@ -345,6 +345,8 @@ def test_bad_arguments_are_refused_on_all_ranks(comm):
             DiLoCo(network(), comm, **options if comm.rank else {})
     with pytest.raises(ValueError, match="nonsense"):
         DiLoCo(network(), comm, algorithm="nonsense")
+    with pytest.raises(ValueError, match="native cannot carry"):
+        DiLoCo(network(), comm, algorithm="native", compress="topk")
     with pytest.raises(MismatchError, match="'delay': 1"):
         DiLoCo(network(), comm, delay=comm.rank)
 

@@ -89,7 +89,7 @@ class DiLoCo(Averaging):
         background_comm = self._background.comm
         with raise_on_all_ranks(background_comm, ValueError):
             _check_options(every, fragments, delay, outer_lr, outer_momentum, mixing)
-            self.compression = UpdateCompression.of(compress, wire_dtype)
+            self.compression = UpdateCompression.of(compress, wire_dtype, algorithm)
         if self.compression and outer_momentum:
             self.compression.keeps_momentum = False
         self._guard = guard_updates(LocalStepGuard, self.compression, model)
