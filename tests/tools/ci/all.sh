@@ -24,10 +24,12 @@ lightning() {  # for the jobs that run it, and out of the other tests' sight
 }
 
 # `exhaustive` names these three parts together. Steps that mostly use one core, or sleep, run beside each other.
-ranks() { step make test TIERS=exhaustive TESTS="${library[*]} tests/train"; }
+ranks() { beside of_the_trainer of_the_library; }
 races() { beside gpus_and_models explorer; }
 launchers() { lightning; beside on_hosts on_this_host; }
 
+of_the_trainer() { step make test TIERS=exhaustive TESTS=tests/train; }
+of_the_library() { step make test TIERS=exhaustive TESTS="${library[*]}"; }
 gpus_and_models() {
     step make test-gpu TIERS=exhaustive
     step tests/tools/ci/suite.sh finetune TIERS=exhaustive
